@@ -1,15 +1,16 @@
-//! What the fuzzer does for minutes, for a moment and the same each time: the ordinary tests run each target over its
-//! corpus and over mutations of it.
+//! A short, deterministic fuzzing run for the ordinary tests: each fuzz target runs over its corpus and over mutations
+//! of it.
 //!
-//! A part of the tests of each crate that has targets. `MUTATIONS=100000` tries more of them, `SEED=7` others.
+//! Included in the tests of each crate that has fuzz targets. `MUTATIONS=100000` runs more mutations, and `SEED=7`
+//! different ones.
 
 use std::{fs, panic, path::Path};
 
 const INPUT_BYTES_MAX: usize = 4_096;
-/// Bytes that mean something to one parser or another.
+/// Bytes that are significant to at least one parser.
 const SHARP: &[u8] = b"\0\t\n\r \"#%*+,-./0159:;=?AZ[]_az{}\x7f\x80\xc3\xff";
 
-/// SplitMix64: the same everywhere and for ever.
+/// SplitMix64, whose output is the same on every platform and in every version.
 struct Random(u64);
 
 impl Random {
@@ -21,9 +22,9 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// Less than `limit`, which is not 0.
+    /// Returns a number below `limit`, which must not be 0.
     fn below(&mut self, limit: usize) -> usize {
-        usize::try_from(self.next() % limit as u64).expect("below a usize")
+        usize::try_from(self.next() % limit as u64).expect("the remainder fits in usize")
     }
 
     fn part(&mut self, length: usize) -> std::ops::Range<usize> {
@@ -56,22 +57,22 @@ impl Random {
     }
 }
 
-/// Runs the target over everything in `chaos-tests/fuzz/corpus/TARGET`, and then over that changed here and there, so
-/// many times.
+/// Runs the fuzz target over every file in `chaos-tests/fuzz/corpus/TARGET`, and then over `mutations` randomly mutated
+/// inputs.
 pub(crate) fn replay(target: &str, mutations: u64, run: fn(&[u8])) {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse().expect("a number"));
     let (seed, mutations) = (number("SEED").unwrap_or(1), number("MUTATIONS").unwrap_or(mutations));
     let mut ancestors = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
     let corpus =
         ancestors.find_map(|root| fs::read_dir(root.join("chaos-tests/fuzz/corpus").join(target)).ok());
-    let corpus = corpus.unwrap_or_else(|| panic!("no corpus of `{target}`"));
-    let mut paths: Vec<_> = corpus.map(|file| file.expect("a file").path()).collect();
+    let corpus = corpus.unwrap_or_else(|| panic!("no corpus found for `{target}`"));
+    let mut paths: Vec<_> = corpus.map(|file| file.expect("failed to list the corpus").path()).collect();
     paths.sort();
-    assert!(!paths.is_empty(), "nothing in the corpus of `{target}`");
-    let files: Vec<_> = paths.iter().map(|path| fs::read(path).expect("a file that can be read")).collect();
+    assert!(!paths.is_empty(), "the corpus of `{target}` is empty");
+    let files: Vec<_> = paths.iter().map(|path| fs::read(path).expect("failed to read a file")).collect();
     let checked = |input: &[u8], name: &str| {
         if panic::catch_unwind(|| run(input)).is_err() {
-            panic!("`{target}` fails on {name}: b\"{}\"", input.escape_ascii());
+            panic!("`{target}` failed on {name}: b\"{}\"", input.escape_ascii());
         }
     };
     for (path, file) in paths.iter().zip(&files) {

@@ -1,14 +1,14 @@
-//! A thread with a runtime of its own.
+//! A thread with its own tokio runtime.
 //!
-//! Traffic and its origins run on such threads, so that a test that computes, or waits for a
-//! command to end, never slows what it measures.
+//! Load generators and origin servers run on such threads, so that a test that computes or blocks on a command does not
+//! slow down what it measures.
 
 use std::{future::Future, thread};
 
 use tokio::{runtime, sync::oneshot};
 use tokio_util::sync::CancellationToken;
 
-/// A thread that ends with its owner: dropping this asks the thread to stop and waits until it has.
+/// An owned thread. Dropping this cancels the thread and joins it.
 #[derive(Debug)]
 pub(crate) struct BackgroundThread<T> {
     stop: CancellationToken,
@@ -17,8 +17,8 @@ pub(crate) struct BackgroundThread<T> {
 }
 
 impl<T: Send + 'static> BackgroundThread<T> {
-    /// Runs `body` on a new thread. `body` has to end soon after its token is cancelled; what it has spawned ends with
-    /// it.
+    /// Runs `body` on a new thread. `body` must return soon after its token is cancelled; tasks that it spawned are
+    /// dropped with the runtime.
     pub(crate) fn start<F>(name: &str, body: impl FnOnce(CancellationToken) -> F + Send + 'static) -> Self
     where
         F: Future<Output = T>,
@@ -28,14 +28,14 @@ impl<T: Send + 'static> BackgroundThread<T> {
         let token = stop.clone();
         let run = move || {
             let runtime = runtime::Builder::new_current_thread().enable_all().build().unwrap();
-            // Nobody receives the result when the owner was dropped.
+            // Sending fails if the owner was dropped.
             drop(done.send(runtime.block_on(body(token))));
         };
         let thread = thread::Builder::new().name(name.to_owned()).spawn(run).unwrap();
         Self { stop, outcome, thread: Some(thread) }
     }
 
-    /// Waits until the body ends by itself, and returns its result.
+    /// Waits for the body to return, without cancelling it, and returns its result.
     pub(crate) async fn finish(mut self) -> T {
         (&mut self.outcome).await.expect("the thread has not panicked")
     }

@@ -1,4 +1,4 @@
-//! Single requests, for tests that look at one answer and not at a thousand of them.
+//! Single requests, for tests that check one response rather than a load.
 
 use std::{io, net::SocketAddr, time::Duration};
 
@@ -15,12 +15,12 @@ use tokio::{
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Sends `GET path` and returns status and body. The error says what the connection did.
+/// Sends `GET path` and returns the status and body. The error describes how the connection failed.
 pub async fn get(address: SocketAddr, path: &str) -> Result<(StatusCode, String), String> {
     get_with_host(address, &address.to_string(), path).await
 }
 
-/// Sends `GET path` as [`get`] does, with `host` in the field `Host`.
+/// Like [`get`], with `host` as the `Host` header.
 pub async fn get_with_host(
     address: SocketAddr,
     host: &str,
@@ -37,7 +37,7 @@ pub async fn get_with_host(
             Ok((head.status, String::from_utf8_lossy(&body).into_owned()))
         };
         tokio::pin!(connection);
-        // The connection only ends first when it breaks, and then the answer says so at its next poll.
+        // The connection finishes first only if it fails, and then the next poll of the response returns the error.
         tokio::pin!(response);
         tokio::select! {
             response = &mut response => response,
@@ -45,10 +45,10 @@ pub async fn get_with_host(
         }
         .map_err(|err: hyper::Error| err.to_string())
     };
-    timeout(TIMEOUT, exchange).await.unwrap_or_else(|_| Err(format!("no answer within {TIMEOUT:?}")))
+    timeout(TIMEOUT, exchange).await.unwrap_or_else(|_| Err(format!("no response within {TIMEOUT:?}")))
 }
 
-/// Asks a [`crate::origin::Echo`], or whoever stands before it, for its name.
+/// Requests the name of a [`crate::origin::Echo`], directly or through a proxy.
 pub async fn whoami(address: SocketAddr) -> io::Result<String> {
     let exchange = async {
         let mut stream = BufReader::new(TcpStream::connect(address).await?);

@@ -1,11 +1,11 @@
-//! What a series of noisy measurements says, and how surely.
+//! The median of noisy measurements, with a confidence interval.
 
 use std::fmt;
 
-/// The chance that the true median lies beyond one of the bounds.
+/// The probability that the true median lies beyond a given bound.
 const TAIL_PROBABILITY: f64 = 0.025;
 
-/// The median of measurements, and bounds between which the true one lies with a confidence of 95 %.
+/// The median of some measurements, and its 95 % confidence interval.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Estimate {
     pub median: f64,
@@ -14,16 +14,16 @@ pub struct Estimate {
 }
 
 impl Estimate {
-    /// The bounds are those of the sign test, which assumes nothing about the distribution. Fewer than six measurements
-    /// cannot give that confidence, and their bounds are the extremes. Panics without any.
+    /// The bounds come from the sign test, which assumes nothing about the distribution. Fewer than six samples cannot
+    /// reach 95 % confidence, so their bounds are the minimum and maximum. Panics if there are no samples.
     pub fn from_samples(mut samples: Vec<f64>) -> Self {
         samples.sort_by(f64::total_cmp);
         let count = samples.len();
-        let outside = samples_per_tail(u32::try_from(count).expect("a series is not that long"));
+        let outside = samples_per_tail(u32::try_from(count).expect("the sample count fits in u32"));
         Self { median: samples[count / 2], low: samples[outside], high: samples[count - 1 - outside] }
     }
 
-    /// Whether this is more than `factor` times `other`, even at the bounds that are closest.
+    /// Whether the lower bound of this estimate exceeds `factor` times the upper bound of `other`.
     pub fn exceeds(self, other: Self, factor: f64) -> bool {
         self.low > other.high * factor
     }
@@ -35,9 +35,10 @@ impl fmt::Display for Estimate {
     }
 }
 
-/// How many of `count` measurements lie beyond each bound. Each falls below the true median as a coin falls on its head.
+/// Returns how many of `count` samples lie beyond each bound. Each sample is below the true median with probability
+/// 1/2, like a coin toss.
 fn samples_per_tail(count: u32) -> usize {
-    // The chance of exactly so many heads, as a logarithm: that of none is too small for a float in a long series.
+    // The probability of exactly `heads` heads, as a logarithm: in a long series, that of zero heads underflows a float.
     let (mut exactly, mut at_most) = (-f64::from(count), 0.0);
     let unlikely = (0..count).take_while(|heads| {
         at_most += exactly.exp2();

@@ -1,7 +1,7 @@
-//! Builds filters: WebAssembly from Rust, as people write them for Envoy and for us.
+//! Builds the example filters, which are written with the proxy-wasm Rust SDK and run in both Envoy and Flotilla.
 //!
-//! `rustup target add wasm32-unknown-unknown` is all that it takes. Where rustup cannot get anything, a second compiler named
-//! `rustc-wasm` does as well; `.ci/run` installs that one.
+//! This needs only `rustup target add wasm32-unknown-unknown`. Where rustup cannot download, a second compiler named
+//! `rustc-wasm` also works; `.ci/run` installs it.
 
 use std::{
     env,
@@ -13,11 +13,11 @@ use std::{
 
 use crate::peers;
 
-/// What filters are built for.
+/// The target triple for which filters are built.
 pub const TARGET: &str = "wasm32-unknown-unknown";
 
-/// Folder of the modules that `chaos-tests/filters` becomes: `NAME.wasm` for each of its examples. Without a compiler for them
-/// this returns `None`, as [`peers::program`] does.
+/// Builds `chaos-tests/filters` and returns the directory with a `NAME.wasm` for each example. Without a WebAssembly
+/// compiler this returns `None`, like [`peers::program`].
 pub fn modules() -> Option<&'static Path> {
     static MODULES: OnceLock<Option<PathBuf>> = OnceLock::new();
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("filters");
@@ -31,7 +31,7 @@ pub fn modules() -> Option<&'static Path> {
         .as_deref()
 }
 
-/// Runs a command of `cargo` that builds for [`TARGET`] in a folder, and returns where that is then.
+/// Runs a `cargo` command that builds for [`TARGET`] in `directory`, and returns the output directory.
 pub fn build(directory: &Path, command: &str) -> Option<PathBuf> {
     let compiler = compiler()?;
     let target_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/filters");
@@ -39,14 +39,14 @@ pub fn build(directory: &Path, command: &str) -> Option<PathBuf> {
     let words = command.split(' ');
     let mut command = Command::new(cargo);
     command.args(words).arg("--target-dir").arg(&target_dir);
-    // Flags of the build that runs this test are for another machine.
+    // The flags of the enclosing build are for a different target.
     command.env("RUSTC", compiler).env_remove("RUSTFLAGS").env_remove("CARGO_ENCODED_RUSTFLAGS");
-    let output = command.current_dir(directory).stdin(Stdio::null()).output().expect("cargo runs");
+    let output = command.current_dir(directory).stdin(Stdio::null()).output().expect("failed to run cargo");
     assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
     Some(target_dir.join(TARGET).join("release"))
 }
 
-/// A compiler that has the standard library for WebAssembly.
+/// Finds a compiler that has the standard library for WebAssembly.
 fn compiler() -> Option<OsString> {
     let has_target = |rustc: &&str| {
         let result = Command::new(rustc).args(["--print", "target-libdir", "--target", TARGET]).output();

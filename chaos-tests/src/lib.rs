@@ -1,11 +1,11 @@
-//! Tools for tests that break a fleet on purpose.
+//! Support code for end-to-end and fault-injection tests.
 //!
-//! Real processes ([`process`]), real traffic whose every failure is counted ([`load`]), and servers
-//! behind the fleet that say what they received ([`origin`]). Nothing here knows how a node works
-//! inside: the tests see what users, clients and targets see.
+//! It provides real node processes ([`process`]), a load generator that counts every failure ([`load`]), and origin
+//! servers that report what they received ([`origin`]). These are black-box tools: the tests see only what users,
+//! clients and targets see.
 
-#![allow(clippy::unwrap_used, reason = "whatever goes wrong here, the test that asked for it fails")]
-#![allow(clippy::print_stderr, reason = "a test that fails or skips says why on stderr")]
+#![allow(clippy::unwrap_used, reason = "any error here should fail the calling test")]
+#![allow(clippy::print_stderr, reason = "a failed or skipped test prints the reason on stderr")]
 
 #[cfg(test)]
 #[macro_use(test)]

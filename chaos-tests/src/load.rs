@@ -1,8 +1,7 @@
 //! Sends traffic to a fleet and counts every failure.
 //!
-//! Every operation is begun once, is never repeated, and ends in exactly one [`Outcome`]: one lost
-//! connection among millions shows. This does not decide what is good enough; the test does, most
-//! often with [`Report::assert_clean`].
+//! Every operation is attempted once, is never retried, and has exactly one [`Outcome`], so one lost connection among
+//! millions is detected. The test decides what is acceptable, usually with [`Report::assert_clean`].
 
 use std::{
     net::SocketAddr,
@@ -29,10 +28,10 @@ pub use report::{Outcome, Report};
 use exchange::Client;
 use report::LoadStats;
 
-/// What to send, to whom, and how fast. Nothing happens before [`Load::start`].
+/// The targets, type and rate of a load. Nothing is sent before [`Load::start`].
 #[derive(Clone, Debug)]
 pub struct Load {
-    /// Addresses to connect to. They are taken in turn; a keep-alive client stays with one.
+    /// Addresses to connect to, round robin. A keep-alive client always uses the same one.
     targets: Arc<[SocketAddr]>,
     exchange: Exchange,
     per_second: Option<u64>,
@@ -49,12 +48,12 @@ pub(crate) enum Exchange {
     TcpEcho,
     /// `GET path` on a new connection, which is closed after the response.
     Http { path: String },
-    /// `GET path` on the connection of the last request, or a new one where that is closed.
+    /// `GET path` on the previous request's connection, or on a new one if that was closed.
     HttpKeepAlive { path: String },
 }
 
 impl Load {
-    /// A load with a new TCP connection per operation, for servers that echo.
+    /// A load with a new TCP connection per operation, for echo servers.
     pub fn tcp(targets: impl IntoIterator<Item = SocketAddr>) -> Self {
         Self::new(targets, Exchange::TcpEcho)
     }
@@ -65,8 +64,8 @@ impl Load {
         Self::new(targets, Exchange::Http { path: path.to_owned() })
     }
 
-    /// A load as [`Load::http`] makes it, with connections that are kept. A server may close one between two requests
-    /// (RFC 9112 §9.5), which is no failure.
+    /// Like [`Load::http`], with keep-alive connections. A server may close one between two requests (RFC 9112 §9.5),
+    /// which does not count as a failure.
     pub fn http_keep_alive(targets: impl IntoIterator<Item = SocketAddr>, path: &str) -> Self {
         Self::new(targets, Exchange::HttpKeepAlive { path: path.to_owned() })
     }
@@ -85,7 +84,7 @@ impl Load {
         }
     }
 
-    /// Sets how many operations all clients together begin per second. Without it they go as fast as they can.
+    /// Sets the total number of operations started per second. By default the clients run as fast as they can.
     pub fn per_second(mut self, rate: u64) -> Self {
         self.per_second = Some(rate);
         self
@@ -97,19 +96,19 @@ impl Load {
         self
     }
 
-    /// Sets how long one whole operation may take.
+    /// Sets the timeout of a whole operation.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Ends the load after so many operations.
+    /// Ends the load after this many operations.
     pub fn operations(mut self, operations: u64) -> Self {
         self.operations = Some(operations);
         self
     }
 
-    /// Begins no operation any more after this time.
+    /// Stops starting operations after this time.
     pub fn duration(mut self, duration: Duration) -> Self {
         self.duration = Some(duration);
         self
@@ -122,14 +121,14 @@ impl Load {
         RunningLoad { thread, finished }
     }
 
-    /// Runs the load until its `operations` or its `duration` end it.
+    /// Runs the load until it reaches its `operations` or `duration` limit.
     pub async fn run(self) -> Report {
         assert!(self.operations.is_some() || self.duration.is_some(), "this load would never end");
         self.start().thread.finish().await
     }
 }
 
-/// A load under way. Dropping it stops it.
+/// A load in progress. Dropping it stops the load.
 #[derive(Debug)]
 pub struct RunningLoad {
     thread: BackgroundThread<Report>,
@@ -137,12 +136,12 @@ pub struct RunningLoad {
 }
 
 impl RunningLoad {
-    /// Number of operations that have ended so far, well or not.
+    /// Number of operations that have finished so far, including failed ones.
     pub fn finished(&self) -> u64 {
         self.finished.load(Ordering::Relaxed)
     }
 
-    /// Begins nothing more, and reports when every operation under way has ended.
+    /// Stops starting operations, waits for those in flight, and returns the report.
     pub async fn stop(self) -> Report {
         self.thread.stop().await
     }
@@ -186,7 +185,7 @@ async fn client(id: u64, shared: Arc<SharedState>) -> LoadStats {
     stats
 }
 
-/// Waits until the next operation is due, and takes its number. `None` if there is none any more.
+/// Waits until the next operation is due and returns its number, or `None` once the load is over.
 async fn next_operation(shared: &SharedState) -> Option<u64> {
     let load = &shared.load;
     if shared.stop.is_cancelled() {

@@ -1,5 +1,5 @@
-//! Gives a test a network of its own: every address and port is free, it has its own kernel settings, and all of it
-//! ends with the test.
+//! Runs a test in its own network namespace: every address and port is free, kernel settings are private, and
+//! everything is removed when the test ends.
 
 use std::{
     env,
@@ -8,19 +8,19 @@ use std::{
 
 use crate::peers;
 
-/// Environment variable of the process that runs inside the network.
+/// Environment variable that is set in the process that runs inside the namespace.
 const IN_NAMESPACE_VARIABLE: &str = "FLOTILLA_NETWORK_OF_ITS_OWN";
 
-/// Whether the caller runs in a network of its own, which `commands` for `sh` have set up.
+/// Returns true if the caller runs in its own network namespace, after setting it up with the shell script `commands`.
 ///
-/// Outside of one this runs the calling test again in new namespaces, and returns false when it has passed: nothing is
-/// left to do. Where there are no namespaces the test is skipped, which is printed.
+/// Otherwise this runs the calling test again in new namespaces, and returns false once it has passed, so the caller
+/// should return. If namespaces are unavailable, it prints that the test is skipped and returns false.
 pub fn enter_namespace(commands: &str) -> bool {
     let thread = std::thread::current();
-    let test = thread.name().filter(|name| name.contains("::")).expect("the thread of a test has its name");
+    let test = thread.name().filter(|name| name.contains("::")).expect("a test thread has the test's name");
     if env::var_os(IN_NAMESPACE_VARIABLE).is_some() {
         let built = Command::new("sh").args(["-ec", commands]).stdin(Stdio::null()).status();
-        assert!(built.expect("sh runs").success(), "the network of {test}");
+        assert!(built.expect("failed to run sh").success(), "failed to set up the network of {test}");
         return true;
     }
     let Some(unshare) = peers::program("unshare") else { return false };
@@ -34,11 +34,11 @@ pub fn enter_namespace(commands: &str) -> bool {
         eprintln!("SKIPPED: no network namespaces here");
         return false;
     }
-    let program = env::current_exe().expect("the test is a program");
-    let program = program.to_str().expect("its path is text");
+    let program = env::current_exe().expect("failed to find the test binary");
+    let program = program.to_str().expect("the path is valid UTF-8");
     assert!(
         run_in_namespace(&[program, "--exact", test, "--include-ignored", "--nocapture"]),
-        "{test} has failed in a network of its own: see above"
+        "{test} failed in its network namespace: see above"
     );
     false
 }

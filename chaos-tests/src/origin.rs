@@ -1,6 +1,6 @@
-//! Servers behind the fleet: they say who they are and what they received.
+//! Origin servers for use as targets. They report their name and what they received.
 //!
-//! Each runs on a thread of its own until it is dropped, on a loopback port that the kernel picked.
+//! Each runs on its own thread until it is dropped, on a loopback port chosen by the kernel.
 
 use std::{io, net::SocketAddr};
 
@@ -21,7 +21,7 @@ pub use echo::Echo;
 pub use files::Files;
 pub use http::Http;
 
-/// A listener, and the thread that serves what it accepts.
+/// A listener, and the thread that serves its connections.
 #[derive(Debug)]
 struct Server {
     address: SocketAddr,
@@ -34,7 +34,7 @@ impl Server {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        // A restarted origin may ask for the port it had, so the address is an argument.
+        // A restarted origin may need its previous port, so `start_at` takes the address as an argument.
         Self::start_at(name, SocketAddr::from(([127, 0, 0, 1], 0)), serve).expect("a free port")
     }
 
@@ -51,7 +51,7 @@ impl Server {
         listener.set_reuse_address(true)?;
         listener.set_nonblocking(true)?;
         listener.bind(&address.into())?;
-        // Thousands of connections arrive while the machine is busy with something else.
+        // A large backlog, because thousands of connections can arrive while the machine is busy.
         listener.listen(4096)?;
         let listener = std::net::TcpListener::from(listener);
         let address = listener.local_addr()?;
@@ -69,14 +69,14 @@ where
 {
     let mut sessions = JoinSet::new();
     loop {
-        // All three are cancel-safe by their documentation.
+        // All three are documented as cancel-safe.
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok((stream, _)) => {
                     drop(stream.set_nodelay(true));
                     sessions.spawn(serve(stream));
                 }
-                Err(err) => eprintln!("origin: accept: {err}"),
+                Err(err) => eprintln!("origin: failed to accept a connection: {err}"),
             },
             Some(result) = sessions.join_next() => result.expect("an origin's session does not panic"),
             () = stop.cancelled() => return,

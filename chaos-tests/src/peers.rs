@@ -1,9 +1,9 @@
-//! Finds programs of others that tests run against. A test without its program is loudly skipped.
+//! Finds the external programs that tests need. If one is missing, the test prints a notice and is skipped.
 
 use std::{env, fs, os::unix::fs::MetadataExt as _, path::PathBuf, process::Command};
 
-/// Path of the program `name`. Where it is not installed this returns `None` and prints that the test is skipped. With
-/// `FLOTILLA_REQUIRE=all` the test fails instead, as in continuous integration, where a skipped test would be a lie.
+/// Returns the path of the program `name`. If it is not installed, prints that the test is skipped and returns `None`.
+/// With `FLOTILLA_REQUIRE=all` the test fails instead, so that CI cannot pass by skipping it.
 pub fn program(name: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     // Debian keeps some daemons out of users' PATH.
@@ -17,7 +17,7 @@ pub fn program(name: &str) -> Option<PathBuf> {
     found
 }
 
-/// Path of a Python that has the module `name`; otherwise as with [`program`].
+/// Like [`program`], for a Python interpreter that has the module `name`.
 pub fn python_with(name: &str) -> Option<PathBuf> {
     let python = program("python3")?;
     let imported = Command::new(&python).args(["-c", &format!("import {name}")]).output();
@@ -28,7 +28,7 @@ pub fn python_with(name: &str) -> Option<PathBuf> {
     None
 }
 
-/// Whether the test runs as root; otherwise it is skipped, as with [`program`].
+/// Whether the test runs as root. If not, it is skipped as with [`program`].
 pub fn is_root() -> bool {
     let is_root = fs::metadata("/proc/self").is_ok_and(|process| process.uid() == 0);
     if !is_root {
@@ -42,7 +42,7 @@ fn is_required() -> bool {
     env::var_os("FLOTILLA_REQUIRE").is_some_and(|required| required == "all")
 }
 
-/// Says that a test is skipped because `name` is not there; see [`program`].
+/// Prints that the test is skipped because `name` is not installed; see [`program`].
 pub(crate) fn skip(name: &str) {
     assert!(!is_required(), "`{name}` is not installed, and FLOTILLA_REQUIRE=all");
     eprintln!("SKIPPED: `{name}` is not installed");

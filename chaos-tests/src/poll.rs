@@ -1,4 +1,4 @@
-//! Waiting for a condition, with a deadline, instead of sleeping and hoping.
+//! Polls for a condition with a deadline, instead of sleeping for a fixed time.
 
 use std::time::Duration;
 
@@ -6,8 +6,8 @@ use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Calls `ask` again and again until it returns `Ok`. After the deadline this panics with `what` was waited for and the
-/// last `Err`, which says what was the case instead.
+/// Calls `check` repeatedly until it returns `Ok`. After `timeout`, panics with `description` and the last `Err`, which
+/// should describe the actual state.
 pub async fn eventually<T, E: std::fmt::Display>(
     description: &str,
     timeout: Duration,
@@ -18,7 +18,7 @@ pub async fn eventually<T, E: std::fmt::Display>(
         match check().await {
             Ok(value) => return value,
             Err(error) if Instant::now() >= deadline => {
-                panic!("not within {timeout:?}: {description}; instead: {error}")
+                panic!("condition not met within {timeout:?}: {description}; last error: {error}")
             }
             Err(_) => sleep(POLL_INTERVAL).await,
         }

@@ -1,8 +1,7 @@
 //! A fleet of real processes on this machine, for one test.
 //!
-//! Every node has a loopback address of its own, so all of them use the same ports, and every fleet
-//! has its own block of addresses, so tests run side by side. Nothing outlives the test: not when it
-//! fails, and not when it is killed.
+//! Every node has its own loopback address, so all nodes use the same ports. Every fleet has its own address block, so
+//! tests can run in parallel. No process outlives the test, even if the test fails or is killed.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
@@ -24,21 +23,21 @@ pub use clock::SkewedClock;
 pub use command::{Cli, Output};
 pub use node::{Node, NodeSettings};
 
-/// How long a test waits for something that should happen soon: long enough for an election on a machine that runs two
-/// fleets and their traffic.
+/// Default timeout for a condition that should soon hold: long enough for an election on a machine that runs two fleets
+/// and their traffic.
 pub const SOON: Duration = Duration::from_secs(30);
 
 pub struct TestFleet {
     program: PathBuf,
     block: AddressBlock,
-    // This field stands before the directory and is dropped first: a node writes there until it is gone.
+    // Declared before `directory` so that it is dropped first: nodes write there until they exit.
     nodes: Vec<Node>,
     directory: tempfile::TempDir,
 }
 
 impl TestFleet {
-    /// Starts the nodes `n1`, `n2`, … in the zones `z1`, `z2`, …, and makes them one cluster of which all nodes know
-    /// the leader. `program` is `env!("CARGO_BIN_EXE_flotilla-under-test")`.
+    /// Starts the nodes `n1`, `n2`, … in the zones `z1`, `z2`, …, forms a cluster, and waits until all nodes know the
+    /// leader. `program` is `env!("CARGO_BIN_EXE_flotilla-under-test")`.
     pub async fn start(program: &str, nodes: usize) -> Self {
         let mut fleet = Self::empty(program);
         for number in 1..=nodes {
@@ -52,7 +51,7 @@ impl TestFleet {
         fleet
     }
 
-    /// A fleet without any node yet.
+    /// Creates a fleet with no nodes.
     pub fn empty(program: &str) -> Self {
         Self {
             program: program.into(),
@@ -87,7 +86,7 @@ impl TestFleet {
         self.cli_at(node, ["cluster", "join", &member]).await.assert_exit(0);
     }
 
-    /// Waits until every running node knows the same leader, all are members, and as many as may vote do.
+    /// Waits until all running nodes are members, agree on the leader, and see the expected number of voters.
     pub async fn wait_until_settled(&self) {
         let running: Vec<_> = self.nodes.iter().filter(|node| node.is_running()).collect();
         // The number of voters is odd, and at most five.
@@ -122,7 +121,7 @@ impl TestFleet {
         &mut self.nodes[index]
     }
 
-    /// An address of the fleet's block that no node has, for a node that moves.
+    /// Returns an address in the fleet's block that no node uses, for example for a node that changes its address.
     pub fn spare_address(&self, number: usize) -> Ipv4Addr {
         self.block.address(100 + number)
     }
@@ -132,7 +131,7 @@ impl TestFleet {
         self.nodes.iter().filter(|node| node.is_running()).map(|node| node.port(port)).collect()
     }
 
-    /// The index of the node that leads, once the running ones agree on it.
+    /// Returns the index of the leader, once the running nodes agree on it.
     pub async fn leader(&self) -> usize {
         eventually("the running nodes agree on a leader", SOON, async || {
             let mut names = Vec::new();
@@ -157,7 +156,7 @@ impl TestFleet {
         self.cli_with_program(&self.program, &[node]).run(arguments).await
     }
 
-    /// The command of any program, such as one of another version, against these nodes.
+    /// Returns a CLI that runs `program`, such as another version, against the given nodes.
     pub fn cli_with_program(&self, program: &Path, nodes: &[usize]) -> Cli {
         let addresses: Vec<_> =
             nodes.iter().map(|&node| self.nodes[node].cluster_address().to_string()).collect();
@@ -202,7 +201,7 @@ impl Node {
         Ok(client.cluster_status(ClusterStatusRequest {}).await?.into_inner())
     }
 
-    /// The node's API, for questions that the command line does not ask.
+    /// Connects to the node's gRPC API, for calls that the CLI does not make.
     pub async fn client(&self) -> Result<FleetClient<tonic::transport::Channel>, tonic::Status> {
         let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{}", self.cluster_address()));
         let endpoint =

@@ -1,10 +1,10 @@
-//! Five nodes on an invented network, clock and disk, in one thread.
+//! Deterministic simulation of five nodes, with a simulated network, clock and disk, in one thread.
 //!
-//! openraft, `Fleet::apply`, the coordinator, the membership worker and the agent's plan are the real ones; time is the
-//! runtime's, which jumps to the next thing that happens. One seed is one run, in a process of its own: see
-//! `tests/simulation.rs`.
+//! openraft, `Fleet::apply`, the coordinator, the membership worker and the agent's planner are the production code.
+//! Time is tokio's paused clock, which jumps to the next timer. A seed determines a run, and each run has its own
+//! process: see `tests/simulation.rs`.
 //!
-//! What is checked after every entry and every step is in `history` and in `World::check`.
+//! The invariants that are checked after every log entry and every step are in `history` and in `Simulation::check`.
 
 pub mod disaster;
 pub mod disk;

@@ -1,6 +1,6 @@
-//! App specs as a user would write them, with the patience of a test.
+//! App specs as a user would write them, with short rollout timeouts for tests.
 
-/// One app in TOML. `listen` is a list such as `8080, "http:8081"`; `more` has further keys and tables.
+/// Returns the TOML spec of one app. `listen` is a list such as `8080, "http:8081"`; `more` holds extra keys and tables.
 pub fn app(name: &str, listen: &str, targets: &[impl ToString], more: &str) -> String {
     let targets: Vec<_> = targets.iter().map(ToString::to_string).collect();
     format!(

@@ -1,6 +1,6 @@
-//! Modules of filters for tests that are about their way to the nodes, not about what they do.
+//! Minimal filter modules, for tests of module distribution rather than filter behaviour.
 
-/// A filter that does nothing. `ballast` makes it another one, and as large as that.
+/// Returns a filter module that does nothing. `padding` goes into a custom section, to vary its hash and size.
 pub fn noop_filter(padding: &[u8]) -> Vec<u8> {
     let mut module = b"\0asm\x01\0\0\0".to_vec();
     // The types `() -> ()` and `(i32) -> i32`, and a function of each.
@@ -18,9 +18,9 @@ pub fn noop_filter(padding: &[u8]) -> Vec<u8> {
         export("proxy_on_memory_allocate", 0, 1),
     ];
     section(7, &[&[3], exports.concat().as_slice()].concat(), &mut module);
-    // The first one returns at once, the second one 1024.
+    // The first function returns immediately, and the second returns 1024.
     section(10, &[2, 2, 0, 0x0b, 5, 0, 0x41, 0x80, 0x08, 0x0b], &mut module);
-    // A section that says nothing has a name first.
+    // A custom section starts with its name.
     section(0, &[&[1, b'x'], padding].concat(), &mut module);
     module
 }
@@ -29,7 +29,7 @@ fn section(kind: u8, content: &[u8], module: &mut Vec<u8>) {
     module.push(kind);
     let mut length = content.len();
     loop {
-        // LEB128: seven bits in each byte, and one that says whether there are more.
+        // LEB128: seven value bits per byte, and a continuation bit.
         let bits = u8::try_from(length & 0x7f).expect("seven bits");
         length >>= 7;
         module.push(if length == 0 { bits } else { bits | 0x80 });

@@ -1,19 +1,19 @@
-//! Five nodes on an invented network, clock and disk: see `chaos_tests::simulation`.
+//! Five nodes on a simulated network, clock and disk: see `chaos_tests::simulation`.
 //!
 //! ```text
 //! cargo test --workspace --test simulation                          what CI runs
-//! SEEDS=0..2000 cargo test --workspace --test simulation -- --nocapture     a long search, counted
-//! SEED=7 cargo test --workspace --test simulation -- no_trouble --nocapture    one run, told as it happens
+//! SEEDS=0..2000 cargo test --workspace --test simulation -- --nocapture     a long search, with totals
+//! SEED=7 cargo test --workspace --test simulation -- no_trouble --nocapture    one run, with its trace
 //! ```
 //!
-//! Each run is a process of its own, in which the system's random numbers are always the same: hash maps and tokio
-//! take theirs from there.
+//! Each run is a separate process in which `getrandom` is deterministic, because hash maps and tokio take their random
+//! seeds from it.
 
 #![allow(
     clippy::unwrap_used,
     clippy::print_stderr,
     clippy::print_stdout,
-    reason = "what goes wrong fails the test, and a run says how it went"
+    reason = "a test fails by panicking, and each run prints its outcome"
 )]
 
 #[macro_use(test)]
@@ -29,13 +29,12 @@ use std::{
 
 use flotilla_chaos_tests::simulation::{self, RunSummary};
 
-/// Seeds of CI.
+/// The seeds that CI runs.
 const SEEDS: Range<u64> = 2..4;
-/// Seeds of CI for [`Scenario::Disaster`].
+/// The seeds that CI runs for [`Scenario::Disaster`].
 const DISASTER_SEEDS: Range<u64> = 0..24;
-/// Seeds that once found something wrong.
-const REGRESSION_SEEDS: &[(u64, &str)] =
-    &[(4, "a change of voters that was refused was tried again without a pause")];
+/// Seeds that have found a bug, with its description.
+const REGRESSION_SEEDS: &[(u64, &str)] = &[(4, "a rejected change of voters was retried without backoff")];
 const GETRANDOM_SOURCE: &str = "#include <stdlib.h>
 #include <string.h>
 #include <sys/types.h>
@@ -46,20 +45,20 @@ ssize_t getrandom(void *to, size_t length, unsigned flags) { memset(to, atoi(get
 enum Scenario {
     /// Faults that Raft tolerates.
     Faults,
-    /// Faults that fork its log.
+    /// Faults that fork the Raft log.
     Disaster,
 }
 
-/// Makes the system's random numbers those of `GETRANDOM_SOURCE` for whoever is started with it.
+/// Compiles `GETRANDOM_SOURCE` into a library for `LD_PRELOAD` that makes `getrandom` deterministic.
 fn build_getrandom_library(directory: &Path) -> PathBuf {
     let (source, library) = (directory.join("random.c"), directory.join("random.so"));
     std::fs::write(&source, GETRANDOM_SOURCE).unwrap();
     let compiled = Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status();
-    assert!(compiled.unwrap().success(), "cc does not compile {}", source.display());
+    assert!(compiled.unwrap().success(), "failed to compile {}", source.display());
     library
 }
 
-/// A process for one run.
+/// Returns the command that runs one seed in a child process.
 fn run_command(scenario: Scenario, seed: u64, library: &Path) -> Command {
     let mut process = Command::new(std::env::current_exe().unwrap());
     process
@@ -70,7 +69,7 @@ fn run_command(scenario: Scenario, seed: u64, library: &Path) -> Command {
     process
 }
 
-/// What a run said last of itself; `None`: it has failed.
+/// Parses the outcome that a run has printed; `None` if the run failed.
 fn parse_outcome(run: &Output) -> Option<RunSummary> {
     let output = String::from_utf8_lossy(&run.stdout);
     let (_, outcome) = output.lines().find_map(|line| line.split_once("outcome: "))?;
@@ -79,9 +78,9 @@ fn parse_outcome(run: &Output) -> Option<RunSummary> {
     run.status.success().then(|| RunSummary { steps, writes, trace: trace.try_into().unwrap() })
 }
 
-/// In the process of one run.
+/// The entry point of the child process that runs one seed.
 #[test]
-#[ignore = "started by the others"]
+#[ignore = "run as a child process by the other tests"]
 fn one_run() {
     let Ok(seed) = std::env::var("RUN") else { return };
     let runtime =
@@ -92,11 +91,11 @@ fn one_run() {
         Ok(_) | Err(_) => runtime.block_on(simulation::run(seed, verbose)),
     };
     println!("\noutcome: {steps} {writes} {trace}");
-    // What still runs there has nothing more to say.
+    // Do not wait for the remaining tasks, which cannot change the outcome.
     runtime.shutdown_background();
 }
 
-/// One after the other on each core. The errors say how to see a run again.
+/// Runs the seeds with one process per core at a time. Each error names the seed that reproduces it.
 fn run_all(scenario: Scenario, seeds: &[u64], library: &Path) -> Vec<Result<RunSummary, String>> {
     let next = AtomicUsize::new(0);
     let work = || {
@@ -114,14 +113,14 @@ fn run_all(scenario: Scenario, seeds: &[u64], library: &Path) -> Vec<Result<RunS
     })
 }
 
-/// What a run that failed said first.
+/// Returns the first error line of a failed run.
 fn failure_reason(run: &Output) -> String {
     let output = String::from_utf8_lossy(&run.stderr);
     let reason = output.lines().find(|line| !line.is_empty() && !line.starts_with("thread"));
-    reason.unwrap_or("it ended").to_owned()
+    reason.unwrap_or("exited without an error message").to_owned()
 }
 
-/// `SEEDS=FROM..TO`, or those of CI.
+/// Returns the seeds in `SEEDS=FROM..TO`, or by default those that CI runs.
 fn seeds(scenario: Scenario) -> Vec<u64> {
     let Ok(range) = std::env::var("SEEDS") else {
         return match scenario {

@@ -61,7 +61,7 @@ pub(crate) fn run(command: AppCommand, globals: &GlobalArgs) -> Result<Exit, Fai
     }
 }
 
-/// Asks for everything that the fleet knows about one app. The failure for an unknown app suggests another name.
+/// Fetches the full description of one app. If the app does not exist, the error suggests another name.
 async fn describe(client: &Client, app: &str) -> Result<AppDescription, Failure> {
     let request = DescribeAppRequest { app: app.to_owned() };
     let result = client.read(async |channel| fleet(channel).describe_app(request.clone()).await).await;
@@ -71,7 +71,7 @@ async fn describe(client: &Client, app: &str) -> Result<AppDescription, Failure>
     }
 }
 
-/// Adds a suggestion of existing names to the failure "there is no such app". Returns other failures as they are.
+/// Adds a hint with existing app names to a "not found" failure. Returns other failures unchanged.
 pub(crate) async fn with_suggestion(client: &Client, app: &str, failure: Failure) -> Failure {
     if failure.exit != Exit::NotFound {
         return failure;
@@ -85,18 +85,18 @@ pub(crate) async fn with_suggestion(client: &Client, app: &str, failure: Failure
     }
 }
 
-/// A hint for an unknown app: the nearest name, or else the first ten names that exist. `None` when `app` itself is
-/// among them, because then something else was not found.
+/// Returns a hint for an unknown app: the closest name, or else the first ten existing names. Returns `None` if `app`
+/// itself exists, because then the error is about something else.
 fn suggestion(app: &str, names: &[&str]) -> Option<String> {
     const LISTED_MAX: usize = 10;
     if names.contains(&app) {
         return None;
     }
     if names.is_empty() {
-        return Some("the fleet has no apps yet: `flotilla app apply -f FILE` makes one".to_owned());
+        return Some("the fleet has no apps yet: create one with `flotilla app apply -f FILE`".to_owned());
     }
     let nearest = names.iter().map(|name| (strsim::damerau_levenshtein(app, name), name)).min()?;
-    // One typing mistake per three letters is allowed.
+    // Allow one typo per three characters.
     if let (distance, name) = nearest
         && distance <= app.chars().count() / 3
     {
@@ -105,9 +105,9 @@ fn suggestion(app: &str, names: &[&str]) -> Option<String> {
     let listed = names.iter().take(LISTED_MAX).copied().collect::<Vec<_>>().join(", ");
     let more = names.len().saturating_sub(LISTED_MAX);
     Some(if more > 0 {
-        format!("there are: {listed} and {more} more")
+        format!("existing apps: {listed} and {more} more")
     } else {
-        format!("there are: {listed}")
+        format!("existing apps: {listed}")
     })
 }
 
@@ -119,9 +119,9 @@ mod tests {
     fn a_similar_name_is_suggested_and_otherwise_all_names_are_listed() {
         for (input, names, help) in [
             ("wbe", &["mail", "web"][..], Some("did you mean `web`?")),
-            ("shop", &["mail", "web"], Some("there are: mail, web")),
+            ("shop", &["mail", "web"], Some("existing apps: mail, web")),
             ("web", &["mail", "web"], None),
-            ("web", &[], Some("the fleet has no apps yet: `flotilla app apply -f FILE` makes one")),
+            ("web", &[], Some("the fleet has no apps yet: create one with `flotilla app apply -f FILE`")),
         ] {
             assert_eq!(suggestion(input, names).as_deref(), help, "{input} in {names:?}");
         }

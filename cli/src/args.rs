@@ -1,4 +1,4 @@
-//! The command line as typed: global flags and the tree of verbs. Each verb keeps its own flags.
+//! Command-line definition: the global flags and the subcommand tree. Each subcommand defines its own flags.
 
 use std::{path::PathBuf, pin::Pin, time::Duration};
 
@@ -25,13 +25,13 @@ use crate::{
 #[command(
     name = "flotilla",
     version,
-    about = "A fleet of proxies that agree with each other",
-    long_about = "A fleet of proxies that agree with each other: every node carries traffic, and together they \
-                  decide which app listens where.",
+    about = "A clustered L4/L7 reverse proxy",
+    long_about = "A clustered L4/L7 reverse proxy: every node proxies traffic, and the nodes use Raft to decide which \
+                  app listens where.",
     after_help = "Examples:
-  flotilla dev                              three nodes and a demo app on this machine
-  flotilla app apply -f web.toml            create or change apps, and wait until they serve
-  flotilla cluster status                   who leads, who lags
+  flotilla dev                              run three nodes and a demo app on this machine
+  flotilla app apply -f web.toml            create or update apps and wait until they are serving
+  flotilla cluster status                   show the leader and the replication lag
 
 Exit codes:
   0 done      1 failed       2 usage or invalid spec    3 unreachable       4 no leader
@@ -51,29 +51,29 @@ pub(crate) struct Cli {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Global options")]
 pub(crate) struct RawGlobalArgs {
-    /// Nodes to ask, comma-separated, tried in order [default: those of the context, else 127.0.0.1:7400]
+    /// Node addresses, comma-separated, tried in order [default: those of the context, else 127.0.0.1:7400]
     #[arg(long, global = true, env = "FLOTILLA_ADDR", value_name = "HOST:PORT", value_delimiter = ',')]
     addr: Option<Vec<String>>,
-    /// The cluster to ask, as `flotilla context list` names it [default: that of `context use`]; several with commas, or
-    /// `all`, for `app apply`, `app list`, `node list`, `cluster status` and `top`
+    /// Context to use, as shown by `flotilla context list` [default: the one set by `context use`]; `app apply`, `app
+    /// list`, `node list`, `cluster status` and `top` also accept a comma-separated list or `all`
     #[arg(long, global = true, env = "FLOTILLA_CONTEXT", value_name = "NAME")]
     context: Option<String>,
     /// Output format; `wide` is a table with more columns, `yaml` and `toml` are for `app get` only, `short` is for `check`
     #[arg(short, long, global = true, value_parser = OutputTargetParser, value_name = "FORMAT", default_value = "table")]
     output: OutputTarget,
-    /// Print only answers and errors, no progress and no hints
+    /// Print only results and errors, without progress or hints
     #[arg(short, long, global = true)]
     quiet: bool,
-    /// Log what the command does to stderr; -vv logs what its libraries do, too
+    /// Write debug logs to stderr; -vv includes the logs of libraries
     #[arg(short, long, global = true, action = clap::ArgAction::Count)]
     verbose: u8,
     /// When to use colour
     #[arg(long, global = true, value_enum, value_name = "WHEN", default_value_t)]
     color: ColorChoice,
-    /// How long to wait for an answer (default 30s), or for a rollout (default 10m)
+    /// How long to wait for a response (default 30s) or for a rollout (default 10m)
     #[arg(long, global = true, value_name = "DURATION", value_parser = humantime::parse_duration)]
     timeout: Option<Duration>,
-    /// Print tables without the names of their columns
+    /// Print tables without column headers
     #[arg(long, global = true)]
     no_headers: bool,
 }
@@ -90,7 +90,7 @@ pub(crate) enum CliCommand {
     )]
     Node(node::NodeCommand),
     Proxy(proxy::Args),
-    /// Make a cluster, add nodes to it and show its health
+    /// Create a cluster, add nodes to it and show its health
     #[command(
         subcommand,
         after_help = "Examples:
@@ -108,7 +108,7 @@ pub(crate) enum CliCommand {
   flotilla app rollback web"
     )]
     App(app::AppCommand),
-    /// Follow and steer the rollouts of apps
+    /// Watch and control app rollouts
     #[command(
         subcommand,
         after_help = "Examples:
@@ -117,7 +117,7 @@ pub(crate) enum CliCommand {
   flotilla rollout events web"
     )]
     Rollout(rollout::RolloutCommand),
-    /// Take single targets of apps out for repairs, and weigh them
+    /// Drain individual targets for maintenance and set their weights
     #[command(
         subcommand,
         after_help = "Examples:
@@ -126,7 +126,7 @@ pub(crate) enum CliCommand {
     )]
     Target(target::TargetCommand),
     Sync(sync::Args),
-    /// Keep load balancers outside the fleet informed of where apps serve
+    /// Keep external load balancers in sync with the nodes that serve each app
     #[command(
         subcommand,
         after_help = "Examples:
@@ -134,7 +134,7 @@ pub(crate) enum CliCommand {
   flotilla balancer add haproxy edge --address 10.0.0.9:9999 --app web"
     )]
     Balancer(balancer::BalancerCommand),
-    /// Export configuration for a load balancer that the fleet cannot reach itself
+    /// Export configuration for a load balancer that the fleet cannot connect to
     #[command(
         subcommand,
         after_help = "Examples:
@@ -148,7 +148,7 @@ pub(crate) enum CliCommand {
     Logs(logs::Args),
     Events(events::Args),
     Audit(audit::Args),
-    /// Keep keys and passwords in the fleet, sealed, for specs that name them as secret:NAME
+    /// Store encrypted keys and passwords in the fleet, for specs to reference as secret:NAME
     #[command(
         subcommand,
         after_help = "Examples:
@@ -164,7 +164,7 @@ pub(crate) enum CliCommand {
   flotilla cluster user add ann --role deployer --team shop"
     )]
     Team(Box<team::TeamCommand>),
-    /// Manage the certificates that all nodes serve with
+    /// Manage the TLS certificates that all nodes serve
     #[command(
         subcommand,
         after_help = "Examples:
@@ -172,7 +172,7 @@ pub(crate) enum CliCommand {
   flotilla cert list"
     )]
     Cert(cert::CertCommand),
-    /// Manage your certificates for closed clusters
+    /// Manage your client certificates for secured (mTLS) clusters
     #[command(
         subcommand,
         after_help = "Examples:
@@ -180,7 +180,7 @@ pub(crate) enum CliCommand {
   flotilla context export fra | ssh laptop flotilla context add fra"
     )]
     Context(context::ContextCommand),
-    /// Send test traffic through a proxy and count the answers; `flotilla ping` is short for `flotilla bench ping`
+    /// Send test traffic through a proxy and count the responses; `flotilla ping` is short for `flotilla bench ping`
     #[command(
         subcommand,
         after_help = "Examples:
@@ -194,7 +194,7 @@ pub(crate) enum CliCommand {
     Balance(bench::BalanceArgs),
     #[command(hide = true)]
     Simulate(bench::SimulateArgs),
-    /// Collect what others need to find out what is wrong
+    /// Collect diagnostics for troubleshooting
     #[command(
         subcommand,
         after_help = "Examples:
@@ -212,23 +212,23 @@ pub(crate) enum CliCommand {
     Version,
 }
 
-/// Address of the node on this machine.
+/// Address of the local node, used when neither `--addr` nor a context is set.
 const DEFAULT_ADDRESS: &str = "127.0.0.1:7400";
 
-/// The global flags, resolved, which every verb receives.
+/// The resolved global flags, which are passed to every subcommand.
 #[derive(Clone, Debug)]
 pub(crate) struct GlobalArgs {
     pub(crate) output: Output,
     addresses: Vec<String>,
-    /// The clusters of `--context`, with the addresses of their nodes, if it names several.
+    /// Context name and node addresses of each cluster, if `--context` names several.
     regions: Vec<(String, Vec<String>)>,
-    /// File that `-o` names instead of a format.
+    /// Output file, if `-o` was given a path instead of a format.
     pub(crate) output_file: Option<PathBuf>,
-    /// One was named that is not there.
+    /// Name of a requested context that does not exist.
     pub(crate) unknown_context: Option<String>,
     timeout: Option<Duration>,
     pub(crate) verbose: u8,
-    /// The value of `-o` as typed. [`GlobalArgs::output`] has it resolved to a table or JSON.
+    /// The value of `-o` as given. [`GlobalArgs::output`] holds it resolved to a table or JSON.
     pub(crate) output_arg: OutputArg,
 }
 
@@ -240,7 +240,7 @@ impl RawGlobalArgs {
         let (regions, missing) =
             multiple.map(|names| resolve_regions(names, Contexts::load())).unwrap_or_default();
         let (addresses, unknown_context) = match (&self.addr, requested.or_else(store::current)) {
-            // Each of them has addresses of its own.
+            // Each region has its own addresses.
             _ if is_multiple => (Vec::new(), missing),
             (Some(output_arg), _) => (output_arg.clone(), None),
             (None, None) => (vec![DEFAULT_ADDRESS.to_owned()], None),
@@ -266,7 +266,7 @@ impl RawGlobalArgs {
     }
 }
 
-/// The clusters that a list of names stands for, and the first name that is not known. PURE.
+/// Resolves a comma-separated list of context names, or `all`, to clusters. Also returns the first unknown name. PURE.
 fn resolve_regions(names: &str, contexts: Contexts) -> (Vec<(String, Vec<String>)>, Option<String>) {
     let known =
         contexts.all.into_iter().map(|(name, context)| (name, normalize_addresses(&context.addresses)));
@@ -300,12 +300,12 @@ impl GlobalArgs {
         Client::new(&self.addresses).with_timeout(self.request_timeout())
     }
 
-    /// Whether the command is about several clusters.
+    /// Whether the command applies to several clusters.
     pub(crate) fn has_regions(&self) -> bool {
         !self.regions.is_empty()
     }
 
-    /// The clusters that the command is about, each with a shell for it alone.
+    /// The clusters that the command applies to, each with global flags that address only that cluster.
     pub(crate) fn regions(&self) -> Vec<Region> {
         let without_regions = || Self { regions: Vec::new(), ..self.clone() };
         if self.regions.is_empty() {
@@ -336,29 +336,29 @@ impl GlobalArgs {
         &self.addresses
     }
 
-    /// Checks that at most one node is named, for a request to one node and no other. `which` says in the failure which
-    /// node to name.
+    /// Checks that at most one node address is given, for a request that must go to one specific node. `which`
+    /// describes that node in the error's hint.
     pub(crate) fn require_single_address(&self, which: &str) -> Result<(), Failure> {
         match self.addresses.len() {
             0 | 1 => Ok(()),
             count => Err(Failure::usage(format!(
-                "--addr or FLOTILLA_ADDR names {count} nodes, and this is for one"
+                "--addr or FLOTILLA_ADDR lists {count} nodes, but this command requires exactly one"
             ))
-            .help(format!("name {which}: flotilla --addr HOST cluster recover"))),
+            .help(format!("specify {which}: flotilla --addr HOST cluster recover"))),
         }
     }
 
-    /// How long to wait for one answer: `--timeout`, or 30 s without it.
+    /// How long to wait for one response: `--timeout`, or 30 s by default.
     pub(crate) fn request_timeout(&self) -> Duration {
         self.timeout.unwrap_or(Duration::from_secs(30))
     }
 
-    /// How long to wait for a rollout: `--timeout`, or 10 min without it.
+    /// How long to wait for a rollout: `--timeout`, or 10 min by default.
     pub(crate) fn rollout_timeout(&self) -> Duration {
         self.timeout.unwrap_or(Duration::from_secs(600))
     }
 
-    /// Runs a verb that talks to nodes to its end, on a runtime with a single thread.
+    /// Runs an async subcommand to completion on a single-threaded runtime.
     pub(crate) fn block_on(
         &self,
         command: impl Future<Output = Result<Exit, Failure>>,
@@ -367,7 +367,7 @@ impl GlobalArgs {
         run_boxed(Box::pin(command))
     }
 
-    /// Logs to stderr as `-v` asks for: `-v` shows what the client tries, `-vv` what its libraries do.
+    /// Enables logging to stderr according to `-v`: `-v` shows the CLI's debug logs, `-vv` also those of its libraries.
     fn log_to_stderr(&self) {
         match self.verbose {
             0 => {}
@@ -376,7 +376,7 @@ impl GlobalArgs {
         }
     }
 
-    /// Logs to stderr even without `-v`, for a verb that keeps running and has no other way to say what it does.
+    /// Enables logging to stderr even without `-v`, for long-running subcommands whose only output is their log.
     pub(crate) fn log_to_stderr_always(&self) {
         match (self.output.quiet, self.verbose) {
             (true, _) => self.init_logging("warn"),
@@ -386,7 +386,7 @@ impl GlobalArgs {
     }
 
     pub(crate) fn init_logging(&self, level: &str) {
-        // A logger that is installed already, as in a test, serves as well.
+        // Ignore the error if a subscriber is already installed, as in tests.
         drop(
             tracing_subscriber::fmt()
                 .with_env_filter(level)
@@ -397,8 +397,7 @@ impl GlobalArgs {
     }
 }
 
-/// Completes the address of a node: adds the gRPC port 7400 if there is none, and strips `http://` and trailing
-/// slashes.
+/// Normalizes a node address: adds the default gRPC port 7400 if it has no port, and strips `http://` and trailing slashes.
 pub(crate) fn with_default_port(address: &str) -> String {
     let address = address.strip_prefix("http://").unwrap_or(address).trim_end_matches('/');
     let has_port = address.rsplit_once(':').is_some_and(|(host, port)| {
@@ -411,7 +410,8 @@ pub(crate) fn with_default_port(address: &str) -> String {
     }
 }
 
-/// On the heap, so that a runtime is compiled once and not for each verb.
+/// Runs a subcommand, then renews the user's certificate if that is due. The future is boxed so that the runtime is
+/// compiled once instead of once per subcommand.
 fn run_boxed(command: Pin<Box<dyn Future<Output = Result<Exit, Failure>> + '_>>) -> Result<Exit, Failure> {
     let command = async {
         let outcome = command.await;

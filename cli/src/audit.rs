@@ -1,4 +1,4 @@
-//! `flotilla audit`: who changed what.
+//! `flotilla audit`: prints the audit log.
 
 use flotilla_api::v1::{AuditEntry, WatchAuditRequest};
 use jiff::tz::TimeZone;
@@ -15,18 +15,18 @@ use crate::{
     output::{Format, json_line},
 };
 
-/// How long to wait before a watch that broke off is begun again.
+/// Delay before an interrupted watch stream is reopened.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
-/// Show who changed what, from where, and whether it was done
+/// Show the audit log: who changed what, from where, and with what result
 ///
-/// A closed cluster keeps the last 10,000 changes that people asked for. Oldest first.
+/// A secured (mTLS) cluster keeps the last 10,000 changes that users requested. They are listed oldest first.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla audit
   flotilla audit -f -o json | jq 'select(.refusal != null)'")]
 pub(crate) struct Args {
-    /// Go on with what is changed from now on
+    /// Keep running and print new entries
     #[arg(short, long)]
     follow: bool,
 }
@@ -38,7 +38,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         let reply = client.read(async |channel| {
             let mut stream = cluster(channel).watch_audit(request).await?.into_inner();
             let reply = stream.message().await?;
-            reply.map(Response::new).ok_or_else(|| Status::unavailable("the answer broke off"))
+            reply.map(Response::new).ok_or_else(|| Status::unavailable("the stream ended without a response"))
         });
         let entries = reply.await?.entries;
         globals.output.emit(
@@ -51,7 +51,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     client.discover_nodes().await;
     loop {
         let mut stream = client.read(async |channel| cluster(channel).watch_audit(request).await).await?;
-        // One that breaks is opened again, after what it has told.
+        // An interrupted stream is reopened after the last index received.
         while let Some(reply) = crate::exit::next_message(&mut stream).await? {
             match globals.output.format {
                 Format::Json => reply

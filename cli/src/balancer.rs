@@ -1,4 +1,4 @@
-//! `flotilla balancer …`: manages the load balancers outside the fleet that are told where apps serve.
+//! `flotilla balancer …`: manages the external load balancers that the fleet keeps in sync.
 
 mod add;
 mod describe;
@@ -16,7 +16,7 @@ use crate::{
 pub(crate) enum BalancerCommand {
     List(list::Args),
     Describe(describe::Args),
-    /// Start telling a load balancer where apps serve
+    /// Add an external load balancer to keep in sync
     #[command(
         subcommand,
         after_help = "Examples:

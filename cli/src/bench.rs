@@ -1,7 +1,7 @@
-//! `flotilla bench …`: sends test traffic through a proxy and counts the answers.
+//! `flotilla bench …`: sends test traffic through a proxy and counts the responses.
 //!
-//! It answers "does it spread, does it hold, what does it cost", from one machine and one thread. It is no benchmark of
-//! a fleet at its limit.
+//! It checks load distribution, error rate and latency from one machine and one thread. It is not meant to measure the
+//! maximum throughput of a fleet.
 
 mod address;
 mod exchange;
@@ -35,7 +35,7 @@ pub(crate) enum BenchCommand {
     Simulate(SimulateArgs),
 }
 
-/// Connect and exchange a few bytes several times, one after the other
+/// Connect and exchange a few bytes several times in sequence
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla bench ping 127.0.0.1:9000 -n 20
@@ -51,10 +51,10 @@ pub(crate) struct PingArgs {
     size: NonZeroU32,
 }
 
-/// Connect many times and count which target answers
+/// Connect many times and count the responses of each target
 ///
-/// A TCP target is asked with the line `whoami` and answers with a line that names it; an HTTP target names itself in
-/// the field `x-target`.
+/// A TCP target is sent the line `whoami` and responds with a line that contains its name; an HTTP target returns its
+/// name in the `x-target` header.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla bench balance 127.0.0.1:9000 -n 300
@@ -67,10 +67,10 @@ pub(crate) struct BalanceArgs {
     n: NonZeroU64,
 }
 
-/// Run many clients at once and show what comes back, how fast, from which target, and what fails
+/// Run many concurrent clients and report throughput, latency, distribution over targets, and errors
 ///
-/// Each client sends a payload and waits until all of it has come back. It keeps its connection, unless --reconnect is
-/// given, and goes on after errors. Ctrl-C ends the run and shows the counts so far.
+/// Each client sends a payload and waits until all of it has been echoed. It reuses its connection unless --reconnect
+/// is given, and continues after errors. Ctrl-C stops the run and shows the results so far.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla bench simulate 127.0.0.1:9000 -c 50 -n 10000
@@ -79,16 +79,16 @@ pub(crate) struct BalanceArgs {
 pub(crate) struct SimulateArgs {
     #[command(flatten)]
     at: ConnectArgs,
-    /// Number of clients at the same time
+    /// Number of concurrent clients
     #[arg(short, long = "connections", default_value = "50", value_name = "COUNT")]
     c: NonZeroU32,
-    /// Number of exchanges of all clients together [default: 10000, or no limit with --duration]
+    /// Total number of exchanges across all clients [default: 10000, or no limit with --duration]
     #[arg(short, value_name = "COUNT")]
     n: Option<NonZeroU64>,
     /// Stop after this long
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     duration: Option<Duration>,
-    /// Exchanges per second of all clients together [default: as many as possible]
+    /// Total exchanges per second across all clients [default: as many as possible]
     #[arg(long, value_name = "COUNT")]
     rate: Option<NonZeroU32>,
     /// Size of each payload in bytes; over HTTP it is sent as a POST with a body instead of a GET [default: 64 for TCP]
@@ -97,12 +97,12 @@ pub(crate) struct SimulateArgs {
     /// Open a new connection for every exchange
     #[arg(long)]
     reconnect: bool,
-    /// Ask the target of each TCP connection for its name, with the line `whoami`
+    /// Identify the target of each TCP connection by sending the line `whoami`
     #[arg(long)]
     identify: bool,
 }
 
-/// The address to connect to, and the protocol to speak there.
+/// The address to connect to and the protocol to use.
 #[derive(Debug, clap::Args)]
 struct ConnectArgs {
     /// Address to connect to: host:port, `[v6]:port` or http://host:port/path
@@ -142,8 +142,8 @@ impl PingArgs {
 
 impl BalanceArgs {
     pub(crate) async fn run(self, globals: &GlobalArgs) -> Result<Exit, Failure> {
-        /// Clients at the same time: enough to be quick, few enough that a policy that counts connections sees them
-        /// come and go.
+        /// Number of concurrent clients: enough to finish quickly, but few enough that a least-connections policy sees
+        /// connections open and close.
         const CONNECTIONS: u32 = 10;
         let protocol = self.at.protocol(None, true).without_body();
         let load = Load {
@@ -207,7 +207,7 @@ impl ConnectArgs {
         }
     }
 
-    /// A load of one client that goes on for ever; the verbs set its bounds.
+    /// Returns an unbounded load with one client; the subcommands override its limits.
     async fn base_load(&self, protocol: Protocol, globals: &GlobalArgs) -> Result<Load, Failure> {
         Ok(Load {
             addresses: self.address.resolve(self.family()).await?,
@@ -232,7 +232,7 @@ impl Protocol {
     }
 }
 
-/// Runs a load to its end or to Ctrl-C, and shows the counts that there are then.
+/// Runs a load until it completes or Ctrl-C is pressed, then prints the results.
 async fn run_and_report(
     kind: &str,
     connect: &ConnectArgs,
@@ -242,7 +242,7 @@ async fn run_and_report(
     let stop = CancellationToken::new();
     let running = load::run(load, stop.clone());
     tokio::pin!(running);
-    // Both arms are pinned or cancel-safe: the load goes on after the signal, until its clients notice.
+    // Both arms are pinned or cancel-safe: after the signal, the load keeps running until its clients see the cancellation.
     let (stats, is_interrupted): (LoadStats, bool) = tokio::select! {
         stats = &mut running => (stats, false),
         Ok(()) = signal::ctrl_c() => {

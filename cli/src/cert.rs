@@ -1,4 +1,4 @@
-//! `flotilla cert …`: certificates that all nodes serve with.
+//! `flotilla cert …`: manages the TLS certificates that all nodes serve.
 
 use clap::Subcommand;
 use flotilla_api::v1::{
@@ -38,12 +38,12 @@ pub(crate) enum CertCommand {
         #[arg(long)]
         pem: bool,
     },
-    /// Print the certificate of the fleet's own authority, for clients of internal hosts
+    /// Print the certificate of the fleet's internal CA, for clients of internal hosts
     #[command(after_help = "Examples:
   flotilla cert ca > ca.pem
   curl --cacert ca.pem https://shop.internal/")]
     Ca,
-    /// Order a new one in place of one that the fleet has ordered, although it is good; or try again at once
+    /// Renew an automatically issued certificate even if it is still valid, or retry a failed order immediately
     #[command(after_help = "Examples:
   flotilla cert renew shop.example")]
     Renew {
@@ -56,16 +56,17 @@ pub(crate) enum CertCommand {
     Remove {
         /// Name of the certificate, as `cert list` shows it
         name: String,
-        /// Remove the certificate although apps use it: they keep it until they have another, or their node restarts
+        /// Remove the certificate even if apps use it; they keep it until they get another one or their node restarts
         #[arg(long)]
         force: bool,
     },
 }
 
-/// Bring a certificate to all nodes, or another one in place of it
+/// Upload a certificate to all nodes, or replace an existing one
 ///
-/// Apps that use it take the new one by themselves, without a rollout. Its key is sealed, and only nodes can read it. A
-/// certificate of the fleet comes before a file on a node that has the same name, or is good for the same host.
+/// Apps that use the certificate pick up the new one automatically, without a rollout. Its private key is stored
+/// encrypted, and only nodes can read it. A fleet certificate takes precedence over a file on a node that has the same
+/// name or covers the same host.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla cert import shop.example --cert shop.pem --key shop.key
@@ -73,7 +74,7 @@ pub(crate) enum CertCommand {
 pub(crate) struct ImportArgs {
     /// Name of the certificate; specs may use it as `certificate = "NAME"`
     name: String,
-    /// File with the certificate and its chain; - is the standard input
+    /// File with the certificate and its chain, or - for stdin
     #[arg(long, value_name = "FILE")]
     cert: String,
     /// File with the private key, if it is not in the same file
@@ -92,7 +93,7 @@ pub(crate) async fn run(command: CertCommand, globals: &GlobalArgs) -> Result<Ex
                 || json!({ "items": json::list(&certificates, certificate_json), "hosts": json::list(&hosts, host_json) }),
                 |style| {
                     let table = render(style, globals.output.headers, &certificates);
-                    // Without headings, a script expects the rows of one table.
+                    // Without headers, scripts expect the rows of a single table.
                     match globals.output.headers && !hosts.is_empty() {
                         true => format!("{table}\n\n{}", render_hosts(style, &hosts).trim_end()),
                         false => table,
@@ -126,7 +127,7 @@ pub(crate) async fn run(command: CertCommand, globals: &GlobalArgs) -> Result<Ex
             globals.output.emit(
                 "CertificateOrdered",
                 || json!({ "name": name }),
-                |_| format!("a certificate for {name} is ordered; `flotilla cert list` shows how far it is"),
+                |_| format!("ordered a certificate for {name}; `flotilla cert list` shows the progress"),
             )?;
         }
         CertCommand::Remove { name, force } => {
@@ -138,7 +139,7 @@ pub(crate) async fn run(command: CertCommand, globals: &GlobalArgs) -> Result<Ex
             globals.output.emit(
                 "CertificateRemoved",
                 || json!({ "name": name }),
-                |style| format!("{} certificate {name} is gone", style.green("✓")),
+                |style| format!("{} certificate {name} was removed", style.green("✓")),
             )?;
         }
     }
@@ -164,11 +165,7 @@ async fn import(args: ImportArgs, globals: &GlobalArgs) -> Result<(), Failure> {
         |style| {
             let until = local_time(certificate.not_after_ms, &TimeZone::system());
             let hosts = certificate.hosts.join(", ");
-            format!(
-                "{} every node has {}, good for {hosts} until {until}",
-                style.green("✓"),
-                certificate.name
-            )
+            format!("{} imported {}, valid for {hosts} until {until}", style.green("✓"), certificate.name)
         },
     )
 }
@@ -191,7 +188,7 @@ pub(crate) fn host_json(host: &HostCertificate) -> Value {
     })
 }
 
-/// A table of hosts and their certificates. Those with a problem come first.
+/// Renders a table of hosts and their certificates. Hosts with a problem come first.
 pub(crate) fn render_hosts(style: Style, hosts: &[HostCertificate]) -> String {
     let (bad, good): (Vec<_>, Vec<_>) = hosts.iter().partition(|host| host.has_problem);
     let rows = bad.into_iter().chain(good).map(|host| {
@@ -237,16 +234,16 @@ fn render(style: Style, headers: bool, listed: &[Certificate]) -> String {
     table::render(style, headers.then_some(&head[..]), rows.collect()).trim_end().to_owned()
 }
 
-/// When it expires; a certificate that is on its way has no such time yet.
+/// Formats the expiry time. A certificate that has not been issued yet has none.
 fn format_expiry(certificate: &Certificate, zone: &TimeZone) -> String {
     if certificate.not_after_ms == 0 {
-        "on its way".to_owned()
+        "pending".to_owned()
     } else {
         local_time(certificate.not_after_ms, zone)
     }
 }
 
-/// Names the authority that certificates are ordered from, as `[acme]` of a spec says.
+/// Sets the ACME issuer that certificates are ordered from, according to a spec's `[acme]` section.
 pub(crate) async fn set_issuer(globals: &GlobalArgs, client: &Client, acme: &Acme) -> Result<(), Failure> {
     let settings = serde_json::to_vec(acme).map_err(|error| Failure::usage(error.to_string()))?;
     let request = NameIssuerRequest { request: Some(client.request_id()), settings };

@@ -1,4 +1,4 @@
-//! `flotilla check`: whether a fleet, or a machine that is to join one, is as it should be.
+//! `flotilla check`: health checks for a fleet, and preflight checks for a machine that is to join one.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -18,43 +18,44 @@ use crate::{
 
 mod rules;
 
-/// Pause between two looks of `--wait`.
+/// Interval between two rounds of checks with `--wait`.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Check the cluster, its data plane and the machines of its nodes
 ///
-/// Cluster: all nodes know the leader, a change is agreed on, clocks agree. Data plane: every port that the fleet asks
-/// for is open, apps serve, targets answer from every node. Machines: open files, disk, kernel settings, certificates.
+/// Cluster: all nodes know the leader, a change can be committed, and clocks are in sync. Data plane: every assigned
+/// port is open, apps are serving, and targets are reachable from every node. Machines: open file limit, disk, kernel
+/// settings and certificates.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla check
-  flotilla check --wait 30s -o short            in a script, after something was changed
+  flotilla check --wait 30s -o short            in a script, after a change
   flotilla check --pre -f node.toml             on a machine that is to become a node
 
-Exits with 1 when there is a problem; warnings alone are none.")]
+Exits with 1 if there is a problem; warnings alone do not count.")]
 pub(crate) struct Args {
-    /// Check this machine before a node runs here, and ask no node
+    /// Run preflight checks on this machine before starting a node here; does not query a node
     #[arg(long, conflicts_with_all = ["local", "wait"])]
     pub(crate) pre: bool,
-    /// Settings of the node that is to run here (TOML), for --pre
+    /// Configuration file (TOML) of the node that will run here, for --pre
     #[arg(short, long, env = "FLOTILLA_NODE_FILE", value_name = "FILE")]
     pub(crate) file: Option<PathBuf>,
-    /// Check only the node that answers, which need not have a leader
+    /// Check only the responding node, which does not need a leader
     #[arg(long)]
     local: bool,
-    /// Look again until there is no problem, for at most this long
+    /// Repeat the checks until there are no problems, for at most this long
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     wait: Option<Duration>,
 }
 
-/// Everything that is known about a fleet when it is judged.
+/// The observed state of a fleet that the checks evaluate.
 #[derive(Debug, Default)]
 struct FleetSnapshot {
     surveys: Vec<NodeSurvey>,
     apps: Vec<App>,
     targets: Vec<Target>,
     now_ms: u64,
-    /// Whether only one node was asked.
+    /// Whether only one node was queried (`--local`).
     is_local: bool,
 }
 
@@ -64,11 +65,11 @@ pub(crate) struct Section {
     pub(crate) checks: Vec<Check>,
 }
 
-/// One thing that was looked at.
+/// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Check {
     pub(crate) verdict: Verdict,
-    /// Code for `flotilla explain`; empty for what is well.
+    /// Code for `flotilla explain`; empty if the check passed.
     pub(crate) code: String,
     pub(crate) message: String,
     pub(crate) help: String,
@@ -143,7 +144,7 @@ async fn fetch_snapshot(client: &Client, is_local: bool) -> Result<FleetSnapshot
     Ok(snapshot)
 }
 
-/// Prints what was found, and says by the exit code whether it is well.
+/// Prints the results, and returns a failing exit code if there is any problem.
 pub(crate) fn print_report(sections: &[Section], globals: &GlobalArgs) -> Result<Exit, Failure> {
     let is_short = globals.output_arg == OutputArg::Short;
     globals.output.emit("Check", || document(sections), |style| render(sections, style, is_short))?;
@@ -173,7 +174,7 @@ fn document(sections: &[Section]) -> Value {
     })
 }
 
-/// `is_short`: only what is not well, and the last line.
+/// Renders the results. With `is_short`, prints only warnings, problems and the final status line.
 fn render(sections: &[Section], style: Style, is_short: bool) -> String {
     let mut text = String::new();
     for Section { name, checks } in sections {
@@ -195,7 +196,7 @@ fn render(sections: &[Section], style: Style, is_short: bool) -> String {
     }
     let [problems, warnings] = [Verdict::Problem, Verdict::Warning].map(|verdict| count(sections, verdict));
     let status = match (problems, warnings) {
-        (0, 0) => style.green("all is well"),
+        (0, 0) => style.green("all checks passed"),
         (0, warnings) => style.yellow(&plural(warnings, "warning")),
         (problems, 0) => style.red(&plural(problems, "problem")),
         (problems, warnings) => {

@@ -1,7 +1,7 @@
-//! Sends requests to a fleet, and decides which node is asked, how long, and what is tried again.
+//! The CLI's gRPC client: node selection, failover, timeouts and retries.
 //!
-//! Any node answers, so a question that one node does not answer goes to the next. A write is
-//! repeated under the same request id, which the fleet carries out once however often it arrives.
+//! Any node can handle a request, so a request fails over to the next node if one does not respond. A write is retried
+//! with the same request id, which the cluster uses to apply it only once.
 
 use std::{
     cell::Cell,
@@ -41,47 +41,47 @@ use dial::{Dialer, SLOW_HANDSHAKE};
 
 /// How long a TLS handshake may take before the next node is tried. Slow nodes get more time if no other one responds.
 const FAILOVER_AFTER: Duration = Duration::from_secs(2);
-/// Longest time for one attempt of a call. A node that is stuck must not use up the whole `--timeout`.
+/// Timeout for one attempt of a call, so that a stuck node cannot use up the whole `--timeout`.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval and timeout of HTTP/2 keep-alives. A watch may be idle for minutes; keep-alives notice within seconds that
-/// its node lost power.
+/// Interval and timeout of HTTP/2 keep-alives. A watch stream may be idle for minutes; keep-alives detect a dead node
+/// within seconds.
 const KEEPALIVE: Duration = Duration::from_secs(3);
-/// Pause before a write is tried again for the first time. It doubles each time, up to [`RETRY_MAX`].
+/// Backoff before the first retry of a write. It doubles with each retry, up to [`RETRY_MAX`].
 const RETRY_FIRST: Duration = Duration::from_millis(100);
-/// Longest pause between two attempts of a write.
+/// Maximum backoff between two attempts of a write.
 const RETRY_MAX: Duration = Duration::from_secs(1);
-/// Largest answer that is read, in bytes. A fleet of 10,000 apps answers `app list` with a few MiB.
+/// Maximum response size in bytes. With 10,000 apps, the response to `app list` is a few MiB.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// Error code of a node that belongs to no cluster yet. Other nodes may belong to one.
 const NO_CLUSTER: &str = "E0502";
-/// Error code of a node that is about to have its cluster: it has done nothing yet.
+/// Error code of a node that is still starting. It has not processed the request, so a retry is safe.
 const STARTING: &str = "E0507";
 
-const NO_ADDRESS: &str = "no node to ask: --addr or FLOTILLA_ADDR is set, and empty";
+const NO_ADDRESS: &str = "no node address: --addr or FLOTILLA_ADDR is set but empty";
 
 pub(crate) type Fleet = FleetClient<Channel>;
 pub(crate) type Cluster = ClusterClient<Channel>;
 pub(crate) type Certificates = CertificatesClient<Channel>;
 
-/// A call that keeps its answer for whoever makes it. Without the type of the answer, what is decided here about nodes and time is
-/// compiled once, and not eighty times.
+/// A type-erased RPC that stores its response for the caller. Erasing the response type lets the failover and retry
+/// logic be compiled once instead of about eighty times.
 type ErasedCall<'a> = dyn Fn(Channel) -> Pin<Box<dyn Future<Output = Result<(), Status>> + 'a>> + 'a;
 
-/// Asks a fleet, through whichever of its nodes answers.
+/// A cluster client that sends each request to whichever node responds.
 pub(crate) struct Client {
     nodes: Vec<Node>,
     dialer: Dialer,
-    /// Index of the node that is asked first: the one that answered last.
+    /// Index of the node to try first: the one that responded last.
     preferred: AtomicUsize,
-    /// Random name of this process in request ids.
+    /// Random id of this client, used in request ids.
     client_id: String,
     sequence: AtomicU64,
     /// How long a read waits for a slow TLS handshake.
     timeout: Duration,
 }
 
-/// An open stream, and the index of the node that it comes from.
+/// An open response stream, and the index of the node that serves it.
 pub(crate) struct OpenedStream<T> {
     pub(crate) node: usize,
     pub(crate) stream: T,
@@ -90,37 +90,38 @@ pub(crate) struct OpenedStream<T> {
 struct Node {
     address: String,
     dialer: Dialer,
-    /// Connection to the node. It is made at the first use and reconnects by itself after that.
+    /// Connection to the node. It is established on first use and reconnects automatically.
     channel: OnceCell<Channel>,
-    /// Connection with the certificate that the user got after the first one was made: the cluster was closed meanwhile.
+    /// Replacement connection with a client certificate that the user obtained after `channel` was established, for
+    /// example because mTLS was enabled in the meantime.
     authenticated_channel: OnceCell<Channel>,
 }
 
-/// Why a node gave no answer for now.
+/// Why a node is currently unable to handle a request.
 enum Unavailable {
-    /// There is no connection, so the call was never made. Holds the reason.
+    /// Connecting failed, so the request was never sent. Holds the reason.
     ConnectFailed(String),
-    /// The call was made and its fate is unknown, or the node asks to come back later.
+    /// The request was sent and its outcome is unknown, or the node returned a retryable error.
     Transient(Status),
-    /// The node belongs to no cluster, or not yet.
+    /// The node is not a member of any cluster.
     NoCluster(Status),
-    /// Something else than the API of a node answers at the address.
+    /// Something other than a node's gRPC API is listening at the address.
     WrongService(WrongService),
 }
 
 impl Client {
-    /// A client for the nodes at `addresses`, which are tried in their order. Connects to none of them yet. Without any
-    /// address, every question is a usage error.
+    /// Creates a client for the nodes at `addresses`, which are tried in order and connected lazily. If `addresses` is
+    /// empty, every request fails with a usage error.
     pub(crate) fn new(addresses: &[String]) -> Self {
         Self::with_dialer(addresses, Dialer::new(Contexts::load()))
     }
 
-    /// A client for a node that is told which cluster to belong to, and may belong to it by now.
+    /// Creates a client for a node that is about to create or join a cluster, and may or may not be a member yet.
     pub(crate) fn for_joining_node(addresses: &[String]) -> Self {
         Self::with_dialer(addresses, Dialer::for_joining_node(Contexts::load()))
     }
 
-    /// A client for a user who has a token and no certificate. It asks only nodes of the token's cluster.
+    /// Creates a client for a user who has a token but no certificate. It connects only to nodes of the token's cluster.
     pub(crate) fn with_token(addresses: &[String], token: &Token) -> Result<Self, Failure> {
         let dialer = Dialer::with_token(token).map_err(Failure::usage)?;
         Ok(Self::with_dialer(addresses, dialer))
@@ -137,17 +138,17 @@ impl Client {
         }
     }
 
-    /// Sets how long a read waits for a slow TLS handshake. Writes have a limit of their own.
+    /// Sets how long a read waits for a slow TLS handshake. Writes have their own timeout.
     pub(crate) fn with_timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
 
-    /// Address of the first node, which [`Client::call_first_node`] asks; empty without any.
+    /// Address of the first node, which [`Client::call_first_node`] uses; empty if there are no nodes.
     pub(crate) fn first_address(&self) -> &str {
         self.nodes.first().map_or("", |node| node.address.as_str())
     }
 
-    /// A new id for a write, which the fleet carries out once however often it arrives. Ids of one process rise.
+    /// Returns a new idempotency id for a write: the cluster applies each id only once. The ids of one client increase.
     pub(crate) fn request_id(&self) -> RequestId {
         RequestId {
             client: self.client_id.clone(),
@@ -155,7 +156,7 @@ impl Client {
         }
     }
 
-    /// Asks each node once, until one answers.
+    /// Sends a read request to each node in turn, until one responds.
     pub(crate) async fn read<T>(
         &self,
         call: impl AsyncFn(Channel) -> Result<Response<T>, Status>,
@@ -170,9 +171,9 @@ impl Client {
         }
     }
 
-    /// Repeats a write for up to `limit` while its fate is unknown or there is no leader. `call`
-    /// must send the same request id each time. Does not wait for a fleet that was never reached:
-    /// nothing is known to be there.
+    /// Sends a write, and retries it for up to `limit` while its outcome is unknown or there is no leader. `call` must
+    /// send the same request id each time. Does not retry if no node was ever reached, since there may be no cluster at
+    /// all.
     pub(crate) async fn write<T>(
         &self,
         limit: Duration,
@@ -197,8 +198,8 @@ impl Client {
             }
             if Instant::now() + backoff >= deadline {
                 return Err(unavailable_failure(&errors).await.help(
-                    "it is not known whether the change was made: look before you repeat it, for example \
-                     with `flotilla app list`",
+                    "the change may or may not have been applied: check before you retry, for example with \
+                     `flotilla app list`",
                 ));
             }
             sleep(backoff).await;
@@ -206,7 +207,8 @@ impl Client {
         }
     }
 
-    /// Asks only the first node, for what must not happen at two nodes, and again only if it has done nothing yet.
+    /// Sends a request to the first node only, for operations that must not run on two nodes. Retries only while the
+    /// node is still starting and has not processed the request.
     pub(crate) async fn call_first_node<T>(
         &self,
         limit: Duration,
@@ -238,7 +240,7 @@ impl Client {
         })
     }
 
-    /// Opens a stream at the preferred node. After a failure the next call asks the next node.
+    /// Opens a stream on the preferred node. After a failure, the next call tries the next node.
     pub(crate) async fn open_stream<T>(
         &self,
         call: impl AsyncFn(Channel) -> Result<Response<T>, Status>,
@@ -262,13 +264,13 @@ impl Client {
         Ok(OpenedStream { node, stream: opened? })
     }
 
-    /// Makes the node after this one the first to be asked, because a stream of this one broke.
+    /// Makes the node after `node` the preferred one. Call this when a stream from `node` has failed.
     pub(crate) fn fail_over_from(&self, node: usize) {
         self.preferred.store((node + 1) % self.nodes.len(), Ordering::Relaxed);
     }
 
-    /// Learns the addresses of the other nodes, to ask them when those that the user gave are silent. An address that
-    /// cannot be reached from here costs a connect timeout, nothing more.
+    /// Discovers the addresses of the other nodes, as fallbacks for those that the user gave. An address that is
+    /// unreachable from this machine only costs a connect timeout.
     pub(crate) async fn discover_nodes(&mut self) {
         let result = self.read(async |channel| fleet(channel).list_nodes(ListNodesRequest {}).await).await;
         let Ok(reply) = result else { return };
@@ -281,14 +283,13 @@ impl Client {
         }
     }
 
-    /// How long the first TLS handshake with a node may take: briefly, if there is another node to fail over to.
+    /// Timeout for the first TLS handshake with a node: short if there is another node to fail over to.
     fn handshake_timeout(&self, deadline: Instant) -> Duration {
         if self.nodes.len() > 1 { FAILOVER_AFTER } else { deadline.saturating_duration_since(Instant::now()) }
     }
 
-    /// Asks each node once, until one answers. If none does and some were only slow to connect, waits for those until
-    /// `deadline`. The inner error says why each of them is silent; the outer error is an answer that asking again would
-    /// not change.
+    /// Tries each node once, until one responds. If none does and some were only slow to connect, waits for those until
+    /// `deadline`. The inner error lists why each node was unavailable; the outer error is not retryable.
     async fn try_each_node(
         &self,
         limit: Duration,
@@ -329,7 +330,7 @@ impl Client {
         Ok(Err(errors))
     }
 
-    /// Makes the call at one node; `None` if it succeeded.
+    /// Sends the call to one node. Returns `None` on success, or why the node is unavailable.
     async fn try_node(
         &self,
         index: usize,
@@ -354,7 +355,7 @@ impl Client {
                 None => return Err(status.into()),
             },
         };
-        debug!(address = node.address, reason = %error.reason(), "no answer");
+        debug!(address = node.address, reason = %error.reason(), "node unavailable");
         Ok(Some(error))
     }
 }
@@ -365,7 +366,7 @@ impl Node {
         Self { address: address.to_owned(), dialer: dialer.clone(), channel, authenticated_channel }
     }
 
-    /// The connection to the node. If there is none yet, its TLS handshake may take `handshake`.
+    /// Returns the connection to the node, connecting first if necessary. `handshake` is the TLS handshake timeout.
     async fn channel(&self, handshake: Duration) -> Result<Channel, String> {
         let known = if self.authenticated_channel.initialized() {
             &self.authenticated_channel
@@ -375,7 +376,8 @@ impl Node {
         known.get_or_try_init(|| self.connect(&self.dialer, handshake)).await.cloned()
     }
 
-    /// The outer error says why the node is not reached.
+    /// Sends the call to this node, and retries once with a new client certificate if it is rejected as
+    /// unauthenticated. The outer error is the reason why connecting failed.
     async fn send(
         &self,
         limit: Duration,
@@ -384,14 +386,15 @@ impl Node {
     ) -> Result<Result<(), Status>, String> {
         let is_authenticated = self.authenticated_channel.initialized();
         let result = attempt(limit, call, self.channel(handshake).await?).await;
-        // Nothing was done for somebody whom the node does not know, so it may be asked again.
+        // The node does not process unauthenticated requests, so a retry is safe.
         let is_rejected = matches!(&result, Err(status) if status.code() == Code::Unauthenticated);
         if is_authenticated || !is_rejected {
             return Ok(result);
         }
         if let Err(reason) = self.enrol_with_token().await {
             return Ok(result.map_err(|status| {
-                let message = format!("{}\n  and with the token: {reason}", status.message());
+                let message =
+                    format!("{}\n  failed to get a certificate with the token: {reason}", status.message());
                 Status::with_metadata(status.code(), message, status.metadata().clone())
             }));
         }
@@ -404,20 +407,21 @@ impl Node {
         Ok(attempt(limit, call, channel).await)
     }
 
-    /// A program that has a token, and no certificate yet, gets one now.
+    /// Obtains a client certificate with the token in `FLOTILLA_TOKEN_FILE`, if that is set and the user has no
+    /// certificate for this node yet.
     async fn enrol_with_token(&self) -> Result<(), String> {
         let has_certificate = self.dialer.with_certificate_for(&self.address).is_some();
         let Some(file) = context::token_file().filter(|_| !has_certificate) else { return Ok(()) };
         let addresses = [self.address.clone()];
         let enrolment = context::redeem_token(&file, None, &addresses, ATTEMPT_TIMEOUT);
-        // On the heap: it asks a node in its turn.
+        // Boxed because the future is recursive: enrolment itself sends a request to a node.
         let enrolment: Pin<Box<dyn Future<Output = _>>> = Box::pin(enrolment);
         enrolment.await.map(drop).map_err(|failure| failure.message)
     }
 
     async fn connect(&self, dialer: &Dialer, handshake: Duration) -> Result<Channel, String> {
         let endpoint = Endpoint::from_shared(format!("http://{}", self.address))
-            .map_err(|_| "this is not an address: `host:port` is expected".to_owned())?
+            .map_err(|_| "invalid address: expected `host:port`".to_owned())?
             .http2_keep_alive_interval(KEEPALIVE)
             .keep_alive_timeout(KEEPALIVE)
             .keep_alive_while_idle(true);
@@ -450,7 +454,7 @@ pub(crate) fn certificates(channel: Channel) -> Certificates {
     CertificatesClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-/// Lets `ask` make a call without knowing what it answers, and returns the answer.
+/// Passes a type-erased version of `call` to `send`, and returns the typed response.
 async fn with_erased_call<T, E>(
     call: &impl AsyncFn(Channel) -> Result<Response<T>, Status>,
     send: impl AsyncFnOnce(&ErasedCall<'_>) -> Result<(), E>,
@@ -464,23 +468,23 @@ async fn with_erased_call<T, E>(
         })
     })
     .await?;
-    Ok(response.take().expect("a call that went well has left its answer"))
+    Ok(response.take().expect("a successful call stores its response"))
 }
 
 async fn attempt(limit: Duration, call: &ErasedCall<'_>, channel: Channel) -> Result<(), Status> {
     match timeout(limit, call(channel)).await {
         Ok(result) => result,
-        Err(_) => Err(Status::deadline_exceeded(format!("no answer within {limit:.1?}"))),
+        Err(_) => Err(Status::deadline_exceeded(format!("no response within {limit:.1?}"))),
     }
 }
 
 fn no_address_failure() -> Failure {
-    Failure::usage(NO_ADDRESS)
-        .help("name a node, as in `--addr 10.0.0.1:7400`; without both it is the one on this machine, 127.0.0.1:7400")
+    Failure::usage(NO_ADDRESS).help(
+        "specify a node, as in `--addr 10.0.0.1:7400`; if neither is set, the default is 127.0.0.1:7400",
+    )
 }
 
-/// Makes one failure of the reasons why all nodes are silent. The word of a node that was reached weighs more than a
-/// connection that was refused.
+/// Combines the errors of all nodes into one failure. An error returned by a node takes precedence over connection errors.
 async fn unavailable_failure(errors: &[(String, Unavailable)]) -> Failure {
     let node_status = errors.iter().find_map(|(_, error)| match error {
         Unavailable::Transient(status) if exit::server_code(status).is_some() => Some(status.clone()),
@@ -513,16 +517,16 @@ async fn unavailable_failure(errors: &[(String, Unavailable)]) -> Failure {
             &format!("\n  {address}: {}", service.map_or(error.reason(), |service| service.description()));
     }
     let help = match admin.and_then(|address| address.rsplit_once(':')) {
-        Some((host, _)) => format!("ask the port of [cluster] listen instead: --addr {host}:7400"),
-        None => "is a node running there? Start some with `flotilla dev`, or name the address of one with --addr or \
-                 FLOTILLA_ADDR"
+        Some((host, _)) => format!("use the port of [cluster] listen instead: --addr {host}:7400"),
+        None => "is a node running there? Start a local cluster with `flotilla dev`, or set a node's address with \
+                 --addr or FLOTILLA_ADDR"
             .to_owned(),
     };
     Failure::new(Exit::Unreachable, message).code("E0400").help(help)
 }
 
-/// The innermost cause of an error, in lower case: "connection refused" is at the bottom of four wrappers that say
-/// "transport error".
+/// Returns the innermost cause of an error, in lower case. For example, "connection refused" is wrapped in four layers
+/// that only say "transport error".
 fn root_cause(err: &tonic::transport::Error) -> String {
     let mut cause: &dyn std::error::Error = err;
     while let Some(source) = cause.source() {
@@ -532,6 +536,6 @@ fn root_cause(err: &tonic::transport::Error) -> String {
     if text == SLOW_HANDSHAKE {
         return text;
     }
-    // Rust appends "(os error 111)", which helps nobody.
+    // Strip the "(os error 111)" suffix, which is of no use to users.
     text.split(" (os error").next().unwrap_or(&text).to_lowercase()
 }

@@ -1,4 +1,4 @@
-//! `flotilla cluster …`: makes a cluster, adds nodes to it and shows its health.
+//! `flotilla cluster …`: creates a cluster, adds nodes to it and shows its health.
 
 mod alarm;
 mod backup;
@@ -28,7 +28,7 @@ use crate::{
 pub(crate) enum ClusterCommand {
     Init(init::Args),
     Join(join::Args),
-    /// Look after the authority that signs the certificates of a closed cluster
+    /// Manage the CA that signs the certificates of a secured (mTLS) cluster
     #[command(
         subcommand,
         after_help = "Examples:
@@ -49,7 +49,7 @@ pub(crate) enum ClusterCommand {
     RecoveryKey(recovery_key::RecoveryKeyCommand),
     Recover(recover::Args),
     Rejoin(rejoin::Args),
-    /// List and clear alarms about replicas that disagree
+    /// List and clear alarms about diverged replicas
     #[command(
         subcommand,
         after_help = "Examples:
@@ -59,14 +59,14 @@ pub(crate) enum ClusterCommand {
     Promote(vote::Promote),
     Demote(vote::Demote),
     TransferLeader(vote::TransferLeader),
-    /// Let nodes into a closed cluster by a secret
+    /// Manage the tokens with which nodes join a secured (mTLS) cluster
     #[command(
         subcommand,
         after_help = "Examples:
   flotilla cluster token create > join.token"
     )]
     Token(token::TokenCommand),
-    /// Say who may do what in a closed cluster
+    /// Manage the users and roles of a secured (mTLS) cluster
     #[command(
         subcommand,
         after_help = "Examples:

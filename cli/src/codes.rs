@@ -1,9 +1,9 @@
-//! Explains the error codes of nodes and of this command. The codes of invalid specs (E01xx) are explained by the crate
-//! that finds them; with `E0100` a node says that it found one of those.
+//! Explanations of the error codes of nodes and of the CLI. The spec validation codes (E01xx) are explained in
+//! `flotilla_spec`; a node reports any of them as `E0100`.
 //!
-//! A code keeps its meaning forever: people search for it.
+//! A code never changes its meaning, because users search for it.
 
-/// An error code, its meaning in a few words, and a text on what to do about it.
+/// An error code with a short title and an explanation of what to do about it.
 pub(crate) struct CodeExplanation {
     pub(crate) code: &'static str,
     pub(crate) title: &'static str,
@@ -14,82 +14,84 @@ const fn explanation(code: &'static str, title: &'static str, text: &'static str
     CodeExplanation { code, title, text }
 }
 
-/// All error codes but those of invalid specs, in rising order.
+/// All error codes except the spec validation codes, in ascending order.
 pub(crate) const CODES: &[CodeExplanation] = &[
     explanation(
         "E0100",
         "the spec is invalid",
-        "The leader checked the spec again and refused it. `flotilla app validate -f FILE` shows every mistake with \
-         its line and column. If it finds none, the command is of another version than the nodes: compare \
+        "The leader validated the spec again and rejected it. `flotilla app validate -f FILE` shows every error with \
+         its line and column. If it finds none, the CLI and the nodes run different versions: compare \
          `flotilla version` with `flotilla node list`.",
     ),
     explanation(
         "E0201",
         "the port is taken",
-        "Another app holds the port on a node where this app is placed. An app keeps a port from the moment a \
-         generation is placed until the last generation that uses it has left the node, so a port that was just given \
-         up may still drain. `flotilla app ports` shows who has which. With `port = 0` the cluster chooses a free one.",
+        "Another app holds the port on a node where this app is placed. An app holds a port from the moment a \
+         generation is placed until the last generation that uses it has left the node, so a port that was just \
+         released may still be draining. `flotilla app ports` shows the owner of each port. With `port = 0` the \
+         cluster chooses a free one.",
     ),
     explanation(
         "E0202",
         "the port is reserved",
-        "The node keeps this port for something else: [ports] reserved in its node.toml, which has 22 (ssh) unless it \
-         says otherwise. Choose another port, or change the list and restart the node.",
+        "The port is listed in [ports] reserved in the node's node.toml, which contains 22 (ssh) by default. Choose \
+         another port, or change the list and restart the node.",
     ),
     explanation(
         "E0203",
         "no free port is left",
-        "The app asks for `port = 0`, and every port of [ports] pool in node.toml is given out on that node. Delete \
-         apps that are no longer used, or widen the pool.",
+        "The app requests `port = 0`, and every port of [ports] pool in node.toml is already assigned on that node. \
+         Delete apps that are no longer used, or enlarge the pool.",
     ),
     explanation(
         "E0204",
-        "no node can carry the app",
-        "Placement found no node: the regions or labels that `placement` asks for exist nowhere, or every such node is \
+        "no node is eligible for the app",
+        "Placement found no node: no node has the regions or labels that `placement` requires, or every such node is \
          cordoned or draining. `flotilla node list -o wide` shows regions, zones, labels and states.",
     ),
     explanation(
         "E0205",
         "too many apps",
-        "A region carries at most 10,000 apps. Every node knows all of them, and they all fit into its memory: that is \
-         what the limit is for.",
+        "A region supports at most 10,000 apps. The limit exists because every node keeps all apps of the region in \
+         memory.",
     ),
     explanation(
         "E0206",
-        "a node lacks what the app needs",
-        "`layers`, `access.signer` and `balance = \"custom:NAME\"` name code of the program that the node is part of. All nodes \
-         that carry the app must run a program that registers it. Put a label on those that do, and require it with \
-         `placement.require`.",
+        "a node lacks an extension that the app needs",
+        "`layers`, `access.signer` and `balance = \"custom:NAME\"` refer to code that is compiled into the node's \
+         binary. Every node that runs the app must use a binary that registers this code. Label the nodes that do, \
+         and require that label with `placement.require`.",
     ),
     explanation(
         "E0207",
-        "the module of a filter is missing",
-        "The spec names a module by its digest, as `flotilla app get` prints it, and the fleet has no such module, or only a \
-         part of it. Name the file instead (`wasm = \"guard.wasm\"`) and apply the spec with `flotilla app apply -f`, which \
-         brings the module along. A module that no version of any app has is kept for an hour.",
+        "the filter module is missing",
+        "The spec refers to a module by its digest, as `flotilla app get` prints it, but the fleet does not have that \
+         module or has only a part of it. Refer to the file instead (`wasm = \"guard.wasm\"`) and apply the spec with \
+         `flotilla app apply -f`, which uploads the module. A module that no app version uses is kept for an hour.",
     ),
     explanation(
         "E0208",
-        "there is no room for the module",
-        "Every node has all modules of filters in its memory, so together they may have 128 MiB. Each of the last ten \
-         versions of an app keeps its modules. Delete apps that are no longer used; their modules go an hour later.",
+        "the module storage is full",
+        "Every node keeps all filter modules in memory, so their total size is limited to 128 MiB. The modules of the \
+         last ten versions of each app are retained. Delete apps that are no longer used; their modules are removed \
+         an hour later.",
     ),
     explanation(
         "E0209",
-        "the module cannot be used",
-        "What was brought is no WebAssembly module, is larger than 16 MiB, or does not fit the digest that it was announced \
-         with: it was damaged on its way, or the file was changed meanwhile. Nothing of it was kept; bring it again.",
+        "the module is invalid",
+        "The upload is not a WebAssembly module, is larger than 16 MiB, or does not match its declared digest because \
+         it was corrupted in transit or the file changed during the upload. Nothing was stored; upload it again.",
     ),
     explanation(
         "E0301",
         "there is no such app",
-        "No app of this name exists, or it has just been deleted. `flotilla app list` shows those that do.",
+        "No app with this name exists, or it has just been deleted. `flotilla app list` shows the existing apps.",
     ),
     explanation(
         "E0302",
-        "the version is another one",
-        "--if-version names the version that you looked at, and somebody has changed the app since. Nothing was \
-         changed now. Look at `flotilla app history APP`, make your change to the newest version \
+        "version conflict",
+        "The app is not at the version given with --if-version, because it was modified in the meantime. Nothing was \
+         changed. Check `flotilla app history APP`, make your change to the newest version \
          (`flotilla app get APP`), and apply again.",
     ),
     explanation(
@@ -100,330 +102,344 @@ pub(crate) const CODES: &[CodeExplanation] = &[
     explanation(
         "E0304",
         "there is no such node",
-        "No node of this name or id is a member. `flotilla node list` shows the members.",
+        "No member of the cluster has this name or id. `flotilla node list` shows the members.",
     ),
     explanation(
         "E0305",
-        "the fleet changed at the same moment",
-        "The change was decided on a state that was no longer the newest when it was made, so it was refused. Nothing \
-         is wrong; try again.",
+        "concurrent modification",
+        "The change was based on a state that was already outdated when the change was applied, so it was rejected. \
+         This is harmless; try again.",
     ),
     explanation(
         "E0306",
-        "the request is older than the last one",
-        "Requests of one client are numbered, so that a repeated one happens once. This one arrived after a later one \
-         of the same client and was ignored.",
+        "the request is out of order",
+        "The requests of each client have sequence numbers, so that a retried request is applied only once. This \
+         request arrived after a later one from the same client and was ignored.",
     ),
     explanation(
         "E0307",
-        "the rollout cannot be told that",
-        "A rollout is paused, resumed, promoted or aborted only while it is on its way. One that has completed is undone \
-         with `flotilla app rollback APP`; one that goes back already ends by itself; and one that promotes itself has \
-         nothing to promote, except with --full, which skips the bakes and gates that are left.",
+        "the action is not valid in the rollout's current state",
+        "A rollout can be paused, resumed, promoted or aborted only while it is in progress. Undo a completed rollout \
+         with `flotilla app rollback APP`. A rollout that is already rolling back finishes automatically. A rollout \
+         with automatic promotion can be promoted only with --full, which skips the remaining bakes and gates.",
     ),
     explanation(
         "E0308",
-        "it is the last node",
-        "A cluster has at least one node, so the last one cannot be removed from it. To end the cluster stop the \
+        "the last node cannot be removed",
+        "A cluster needs at least one node, so the last one cannot be removed. To delete the cluster, stop the \
          process and remove its data directory.",
     ),
     explanation(
         "E0309",
-        "the node is in another state",
-        "A node that gives its traffic up can neither be cordoned nor uncordoned, and only such a node can be undrained. \
-         `flotilla node list` shows the state of each node.",
+        "the action is not valid in the node's current state",
+        "A node that is draining or being removed cannot be cordoned or uncordoned, and only a draining node can be \
+         undrained. `flotilla node list` shows the state of each node.",
     ),
     explanation(
         "E0310",
-        "a node is too old for it",
-        "Nodes of two versions run in one fleet while it is upgraded. What only the newer one knows is written to the log \
-         when all members know it, because an older node could not go on. The message names those that must be upgraded \
-         first; one that is away and will not return is taken out with `flotilla node remove NODE --force`. Everything \
-         else can be changed as before.",
+        "a node is too old for this feature",
+        "During an upgrade, a fleet runs two versions. A feature of the newer version is written to the Raft log only \
+         once all members support it, because an older node could not apply the entry. The message lists the nodes to \
+         upgrade first; remove a node that is permanently down with `flotilla node remove NODE --force`. All other \
+         changes work as before.",
     ),
     explanation(
         "E0311",
         "there is no such target",
-        "A target is named as the spec of its app has it, `host:port` for example. If the spec names a host that \
-         resolves to several servers, one of them is named by its address, such as `10.0.0.11:3000`. \
+        "Specify a target as it is written in its app's spec, for example `host:port`. If a host name in the spec \
+         resolves to several servers, select one of them by its address, such as `10.0.0.11:3000`. \
          `flotilla target list APP` shows the targets.",
     ),
     explanation(
         "E0312",
-        "it is the last target",
-        "All other targets of the pool are drained, have the weight 0, or are down, so clients would get errors. Bring \
-         another one back first (`flotilla target undrain APP ADDR`), or repeat the command with --yes if that is what \
-         you want.",
+        "this is the last available target",
+        "All other targets of the pool are drained, have weight 0, or are down, so clients would get errors. Restore \
+         another target first (`flotilla target undrain APP ADDR`), or repeat the command with --yes to proceed \
+         anyway.",
     ),
     explanation(
         "E0320",
         "there is no such balancer",
-        "No load balancer of this name was added, or it has been removed. `flotilla balancer list` shows those that are.",
+        "No load balancer with this name was added, or it has been removed. `flotilla balancer list` lists them.",
     ),
     explanation(
         "E0321",
-        "there is such a balancer already",
-        "A load balancer of this name was added before, with other settings, and was left as it is. Give the new one \
-         another name, or change what is there with --replace.",
+        "the balancer already exists",
+        "A load balancer with this name but different settings already exists, and was left unchanged. Give the new \
+         one another name, or update the existing one with --replace.",
     ),
     explanation(
         "E0322",
-        "the balancer cannot be told with these settings",
-        "The message says which setting cannot work. A unix socket needs --node, because it is on one machine; a port \
-         that nodes open for a balancer must be free on all of them, and no app may have it afterwards; a check port \
-         is for exactly one app. `flotilla balancer add KIND --help` explains each.",
+        "invalid balancer settings",
+        "The message names the invalid setting. A Unix socket requires --node, because it exists on only one machine. \
+         A port that nodes open for a balancer must be free on all of them, and no app may use it afterwards. A check \
+         port serves exactly one app. `flotilla balancer add KIND --help` explains each setting.",
     ),
     explanation(
         "E0400",
         "no node answers",
         "None of the addresses in --addr (or FLOTILLA_ADDR) could be reached. Traffic does not depend on this: nodes \
-         serve what they last applied. Is the address the gRPC port (7400, not 7401)? Does the node run \
+         keep serving their last applied state. Is the address the gRPC port (7400, not 7401)? Is the node running \
          (`systemctl status flotilla`)? Does it listen on an address that is reachable from here ([cluster] listen)?",
     ),
     explanation(
         "E0401",
         "no leader",
-        "Changes need a leader, and a leader needs a majority of the voters. Right after the death of a leader this \
-         lasts one election, a few seconds, and the command tries again by itself. If it lasts, a majority of the \
-         voters is down or cut off: `flotilla cluster status` shows which. Traffic goes on all the while.",
+        "Changes need a leader, and a leader needs a majority of the voters. After a leader fails, the election takes \
+         a few seconds, and the command retries automatically. If the error persists, a majority of the voters is \
+         down or partitioned: `flotilla cluster status` shows which. Traffic continues in the meantime.",
     ),
     explanation(
         "E0402",
-        "it is not known whether the change happened",
-        "The answer did not arrive in time. The change may have been made, or may still be made. Look first \
-         (`flotilla app list`, `flotilla rollout list`); applying the same spec twice changes nothing the second time.",
+        "the outcome of the change is unknown",
+        "The response did not arrive in time. The change may have been applied, or may still be applied. Check first \
+         (`flotilla app list`, `flotilla rollout list`); applying the same spec again is idempotent.",
     ),
     explanation(
         "E0403",
         "the disk is nearly full",
-        "The leader refuses changes before its data disk is full, because a log that cannot be written to stops the \
-         node. Reads and traffic go on. Free space in its data directory.",
+        "The leader rejects changes before its data disk is full, because a failed write to the Raft log stops the \
+         node. Reads and traffic continue. Free up space in its data directory.",
     ),
     explanation(
         "E0404",
-        "too many changes wait",
-        "The leader writes changes to its log one after the other, and as many as it can hold wait already. Nothing was changed: \
-         try again in a moment. If it lasts, look at the disk of the leader.",
+        "too many pending changes",
+        "The leader writes changes to the Raft log sequentially, and its queue is full. Nothing was changed: try \
+         again in a moment. If the error persists, check the leader's disk.",
     ),
     explanation(
         "E0405",
         "the change is too large",
-        "A change has to fit into one entry of the log. Apply fewer apps at a time, or leave large texts out of their specs.",
+        "A change must fit into one Raft log entry. Apply fewer apps at a time, or remove large inline texts from \
+         their specs.",
     ),
     explanation(
         "E0406",
-        "the node takes no changes",
-        "The disk under its store is full, read-only or failing. The node goes on serving what it served last, also after \
-         a restart, and comes back by itself when the disk is well. `flotilla cluster status` names the disk. Other nodes \
-         answer meanwhile.",
+        "the node's store is not writable",
+        "The disk that holds the node's store is full, read-only or failing. The node keeps serving its last applied \
+         state, even after a restart, and recovers automatically once the disk works again. `flotilla cluster status` \
+         names the disk. Other nodes handle requests in the meantime.",
     ),
     explanation(
         "E0500",
         "the address is in use",
-        "Something else listens where a node of `flotilla dev` wants to listen. Often it is another `flotilla dev`, or \
-         a node that runs as a service. Stop it, or choose another app port with --port.",
+        "Another process is listening on an address that a node of `flotilla dev` needs. Often it is another \
+         `flotilla dev`, or a node that runs as a service. Stop it, or choose another app port with --port.",
     ),
     explanation(
         "E0501",
-        "a cluster exists already",
-        "A node belongs to one cluster for the life of its data directory. To make it part of another one, stop it, \
-         move its data directory away, start it and join.",
+        "the node already belongs to a cluster",
+        "A node belongs to one cluster for the lifetime of its data directory. To move it to another cluster, stop \
+         it, move its data directory away, start it again and join.",
     ),
     explanation(
         "E0502",
         "the node belongs to no cluster",
-        "It was started and waits. Make a cluster with `flotilla cluster init`, once, on one node; on every other node \
-         `flotilla cluster join ADDRESS` with the address of a member.",
+        "The node is running, but has not created or joined a cluster yet. Run `flotilla cluster init` once, on one \
+         node. On every other node, run `flotilla cluster join ADDRESS` with the address of a member.",
     ),
     explanation(
         "E0503",
         "the name is taken",
-        "Names of members are unique. A node that lost its data directory comes back as a new member: give it a name \
-         of its own (`name` in node.toml).",
+        "Member names must be unique. A node that lost its data directory comes back as a new member: give it a new \
+         name (`name` in node.toml).",
     ),
     explanation(
         "E0504",
         "the message was for another node",
-        "Every message between nodes names the cluster, the sender and the receiver. A node refused one that was not \
-         for it: an address was given to another machine, or two clusters were mixed up. Compare \
-         `flotilla cluster status` on both sides.",
+        "Every message between nodes names the cluster, the sender and the receiver. A node rejected a message that \
+         was not addressed to it: an address was reassigned to another machine, or two clusters were mixed up. \
+         Compare `flotilla cluster status` on both sides.",
     ),
     explanation(
         "E0505",
-        "the message cannot be read",
-        "The command and the node, or two nodes, speak different versions. Compare `flotilla version` with \
+        "the message cannot be decoded",
+        "The CLI and the node, or two nodes, run incompatible versions. Compare `flotilla version` with \
          `flotilla node list`.",
     ),
     explanation(
         "E0506",
-        "no member let the node in",
-        "None of the addresses given to `cluster join` answered, or none of them knows a leader. Joining is a change \
-         like any other, so a majority of the voters must be up.",
+        "no member admitted the node",
+        "None of the addresses given to `cluster join` responded, or none of those members knows a leader. A join is \
+         committed like any other change, so a majority of the voters must be up.",
     ),
     explanation(
         "E0507",
-        "the node is stopping",
-        "It finishes its sessions and takes no more questions. Ask another node: --addr takes several addresses.",
+        "the node is starting or stopping",
+        "The node is still starting, or is draining its sessions before it stops, and does not accept requests. Try \
+         again or use another node: --addr accepts several addresses.",
     ),
     explanation(
         "E0508",
         "the demo fleet did not start",
-        "`flotilla dev` starts real nodes as child processes and talks to them as anybody would. One of them did not \
-         come up in time; its log, named in the message, says why.",
+        "`flotilla dev` starts real nodes as child processes and manages them through the normal API. One of them did \
+         not start in time; its log, named in the message, shows why.",
     ),
     explanation(
         "E0520",
         "the backup cannot be used",
-        "The file is not what `flotilla cluster backup` wrote: it is cut off, damaged, of a newer version, or something \
-         else altogether; the message says which. Nothing was changed. `flotilla cluster verify FILE` checks a file \
-         without a cluster, so do that after each copy.",
+        "The file is not an intact backup from `flotilla cluster backup`: it is truncated, corrupted, from a newer \
+         version, or not a backup at all; the message says which. Nothing was changed. \
+         `flotilla cluster verify FILE` checks a file without a cluster, so run it after each copy.",
     ),
     explanation(
         "E0521",
         "there is nothing to recover",
-        "`cluster recover` gives up all nodes but one, with what only they know. It is refused while a majority of the \
-         voters is there, and on a node that knows less than another one that is left. Bring machines back with their \
-         disks if you can: then no command is needed.",
+        "`cluster recover` abandons all nodes but one, along with any changes that only they have. It is refused \
+         while a majority of the voters is available, and on a node whose log is behind that of another survivor. If \
+         possible, bring the machines back with their disks instead: then no command is needed.",
     ),
     explanation(
         "E0522",
-        "the recovery did not happen",
-        "The node could not write the new store, for example because its disk is full. Its cluster and its traffic are as \
-         they were.",
+        "the recovery failed",
+        "The node failed to write the new store, for example because its disk is full. Its cluster and its traffic \
+         are unchanged.",
     ),
     explanation(
         "E0523",
-        "another node does not lead",
-        "Only a voter that is there, has the whole log and has room on its disk can take over, and it has two seconds for \
-         it. The node that led leads on, so nothing waits. `flotilla cluster promote` gives a node a vote.",
+        "the leadership transfer failed",
+        "Only a voter that is reachable, has the complete log and has free disk space can become the leader, and it \
+         must do so within two seconds. The previous leader stays the leader, so changes are not blocked. \
+         `flotilla cluster promote` makes a node a voter.",
     ),
     explanation(
         "E0524",
-        "replicas disagree",
-        "`cluster recover` has split the cluster and the other side accepts changes, or this node has an outdated data \
-         directory or another history than its leader. Traffic continues, and no data is deleted. `flotilla cluster status` \
-         shows the alarm, with the command that resolves it.",
+        "replicas have diverged",
+        "`cluster recover` has split the cluster and the other side accepts changes, or this node has an outdated \
+         data directory or a different history than its leader. Traffic continues, and no data is deleted. \
+         `flotilla cluster status` shows the alarm, with the command that resolves it.",
     ),
     explanation(
         "E0525",
         "there is no cluster to rejoin",
-        "A node gives up its store only for a cluster that can admit it at once, so another node must lead a quorum without \
-         it. If the node leads, run `flotilla cluster transfer-leader` first. If there is no quorum anywhere, start the \
-         voters that are down, or run `flotilla cluster recover`.",
+        "A node sets its store aside only if a cluster can admit it immediately, so another node must lead a quorum \
+         without it. If the node is the leader, run `flotilla cluster transfer-leader` first. If there is no quorum \
+         anywhere, start the voters that are down, or run `flotilla cluster recover`.",
     ),
     explanation(
         "E0526",
         "the old store cannot be read",
-        "`flotilla node diff` reads a directory `lost-N` in the data directory of a node. There is none of that name, or \
-         the store in it is damaged. `flotilla cluster alarm list` names the node and the store of each alarm.",
+        "`flotilla node diff` reads a directory `lost-N` in a node's data directory. That directory does not exist, \
+         or the store in it is corrupted. `flotilla cluster alarm list` names the node and the store of each alarm.",
     ),
     explanation(
         "E0530",
         "the recovery key is missing, wrong or cannot be used",
         "A backup restores secrets, certificates and users into a new cluster only with the recovery key that was set when \
          it was made; `flotilla cluster verify FILE` names that key. Nothing was changed. If the key is lost, `flotilla \
-         cluster restore --without-keys` restores everything else. Recovery keys need a cluster with mTLS.",
+         cluster restore --without-keys` restores everything else. Recovery keys need a secured (mTLS) cluster.",
     ),
     explanation(
         "E0601",
-        "a certificate is needed",
-        "The cluster is closed, and the call came without a certificate. An admin of the cluster gives access with `flotilla cluster \
-         user add`, and `flotilla context add` keeps the certificate in ~/.config/flotilla, as `cluster init` does. On a node's own \
-         machine root and the user of the node need none. A `flotilla` of version 0.1 has no certificates: use a \
-         newer one, or run it on a node.",
+        "a client certificate is required",
+        "The cluster is secured (mTLS), and the request had no client certificate. A cluster admin grants access with \
+         `flotilla cluster user add`, and `flotilla context add` saves the certificate in ~/.config/flotilla, as \
+         `cluster init` does. On a node's own machine, root and the node's user need no certificate. Version 0.1 of \
+         `flotilla` does not support certificates: use a newer version, or run it on a node.",
     ),
     explanation(
         "E0602",
-        "the certificate is not known",
-        "The cluster knows people and nodes by their keys, and not this one: it belongs to another cluster, or was taken away. \
-         `flotilla context list` shows what you have. An admin of the cluster can give you a new certificate.",
+        "the certificate is not recognized",
+        "The cluster identifies users and nodes by their public keys, and does not recognize this key: it belongs to \
+         another cluster, or was revoked. `flotilla context list` shows your certificates. A cluster admin can issue \
+         you a new one.",
     ),
     explanation(
         "E0603",
         "the certificate has expired",
-        "Certificates of people hold for a year. If it is much younger, look at the clock of the node, and at that of this \
-         machine. An admin of the cluster can give you a new one; on a node's own machine root needs none.",
+        "User certificates are valid for one year. If yours is much newer, check the clocks of the node and of this \
+         machine. A cluster admin can issue you a new one; on a node's own machine, root needs no certificate.",
     ),
     explanation(
         "E0604",
-        "the role is not enough",
-        "A viewer sees everything, a deployer changes apps, an operator nodes and balancers, too, and an admin also who may do \
-         what. An admin of the cluster can change your role.",
+        "permission denied for this role",
+        "A viewer can read everything, a deployer can change apps, an operator can also change nodes and balancers, \
+         and an admin can also manage users and roles. A cluster admin can change your role.",
     ),
     explanation(
         "E0605",
         "the node was removed",
-        "A node that was taken out of a closed cluster is not let in by its old key. Give it an empty data directory, and let it \
-         in as a new node: `flotilla --addr NODE cluster join MEMBER`, from where somebody has a certificate.",
+        "A node that was removed from a secured (mTLS) cluster cannot rejoin with its old key. Give it an empty data \
+         directory and add it as a new node: run `flotilla --addr NODE cluster join MEMBER` on a machine that has a \
+         user certificate.",
     ),
     explanation(
         "E0606",
-        "the node is too old for a closed cluster",
-        "Nodes of version 0.1 speak clear text and have no keys, so a closed cluster cannot know them. Upgrade the node, and it \
-         joins.",
+        "the node is too old for a secured (mTLS) cluster",
+        "Nodes of version 0.1 use plaintext and have no keys, so a secured (mTLS) cluster cannot authenticate them. \
+         Upgrade the node, and it will join.",
     ),
     explanation(
         "E0607",
         "the node is not invited",
-        "A closed cluster lets nodes in that an admin has asked for, with `flotilla --addr NODE cluster join MEMBER`, and those that \
-         have a token of `flotilla cluster token create` in `[join] token_file`. The nodes in [join] addresses of the very first node need nothing for \
-         ten minutes after `cluster init`; `--join-window` changes that.",
+        "A secured (mTLS) cluster admits the nodes that an admin adds with \
+         `flotilla --addr NODE cluster join MEMBER`, and those that have a token from `flotilla cluster token create` \
+         in `[join] token_file`. The nodes in the first node's [join] addresses need neither for ten minutes after \
+         `cluster init`; `--join-window` changes that period.",
     ),
     explanation(
         "E0608",
-        "the cluster is open",
-        "An open cluster asks nobody who they are: whoever reaches port 7400 of its nodes can change everything. So it has no users, \
-         and tokens would keep nobody out.",
+        "the cluster is insecure",
+        "An insecure cluster does not authenticate clients: anyone who can reach port 7400 of its nodes can change \
+         everything. It therefore has no users, and tokens would have no effect.",
     ),
     explanation(
         "E0609",
-        "the user cannot be made so",
-        "A name has letters, digits, `-`, `_`, `.` and `@`. The roles are viewer, deployer, operator and admin, and only a \
-         deployer can be limited to apps.",
+        "invalid user settings",
+        "A user name may contain letters, digits, `-`, `_`, `.` and `@`. The roles are viewer, deployer, operator and \
+         admin, and only a deployer can be limited to specific apps.",
     ),
     explanation(
         "E0610",
-        "the token does not hold",
-        "A token lets in as many as it says, until it ends; `flotilla cluster token list` shows those that are open. An admin gives \
-         new ones: `flotilla cluster token create` for nodes, `flotilla cluster user add` for people. Wrong tokens are rate limited \
-         per address; a valid one is always accepted.",
+        "the token is not valid",
+        "A token is valid for a limited number of uses, until it expires; `flotilla cluster token list` shows the \
+         valid ones. An admin creates new tokens with `flotilla cluster token create` for nodes and \
+         `flotilla cluster user add` for users. Invalid tokens are rate limited per address; a valid one is always \
+         accepted.",
     ),
     explanation(
         "E0611",
-        "the cluster cannot be closed or opened now",
-        "`flotilla cluster secure` gives every node a certificate first, so all of them have to be there, and of version 0.2 at \
-         least. Until the last step `--undo` calls it off; a closed cluster stays closed.",
+        "mTLS cannot be enabled or cancelled now",
+        "`flotilla cluster secure` first issues a certificate to every node, so all nodes must be reachable and run \
+         version 0.2 or later. `--undo` cancels the process until its last step; a secured (mTLS) cluster cannot be \
+         made insecure again.",
     ),
     explanation(
         "E0612",
         "there is no such secret, or it cannot be changed",
-        "Specs name secrets of the fleet as `secret:NAME`; `flotilla secret list` shows them, and `flotilla secret put` makes them. One \
-         that an app uses stays, because its nodes could not start again without it. For the same reason new content is \
-         refused if such an app cannot load it. Open clusters keep no secrets.",
+        "Specs refer to the fleet's secrets as `secret:NAME`; `flotilla secret list` shows them, and \
+         `flotilla secret put` creates them. A secret that an app uses cannot be removed, because the app's nodes \
+         could not restart without it. For the same reason, new content is rejected if such an app cannot load it. \
+         Insecure clusters cannot store secrets.",
     ),
     explanation(
         "E0613",
-        "there is no such certificate, or it cannot be kept",
-        "Certificates of the fleet are on every node; `flotilla cert list` shows them, and `flotilla cert import` brings one. A \
-         certificate comes with its key, which is in PEM and has no passphrase. Their keys are sealed, so open clusters keep none: \
-         `flotilla cluster secure` closes one while it serves, and certificates can be files on each node as well.",
+        "there is no such certificate, or it cannot be stored",
+        "The fleet's certificates are stored on every node; `flotilla cert list` shows them, and \
+         `flotilla cert import` uploads one. A certificate needs its private key, in PEM and without a passphrase. \
+         The keys are stored encrypted, so insecure clusters cannot store certificates: enable mTLS without downtime \
+         with `flotilla cluster secure`, or use certificate files on each node.",
     ),
     explanation(
         "E0614",
         "access changed while a stream was open",
-        "A node ends open streams, such as those of `flotilla tap` or `events -f`, when their user is removed or gets other \
-         permissions, when their token or certificate ends, and when the cluster is closed. Run the command again.",
+        "A node closes open streams, such as those of `flotilla tap` or `events -f`, when their user is removed or \
+         gets different permissions, when their token or certificate expires, and when the cluster becomes secured \
+         (mTLS). Run the command again.",
     ),
     explanation(
         "E0615",
         "the connection is proxied",
-        "An app on the node's own machine has the cluster port as its target. Such a connection never has the rights of a local \
-         program: it needs a client certificate, so the cluster must be closed. Connect to the node directly instead.",
+        "An app on the node's own machine has the cluster port as its target. Such a connection never gets the \
+         privileges of a local program: it needs a client certificate, so the cluster must be secured (mTLS). Connect \
+         to the node directly instead.",
     ),
     explanation(
         "E0620",
         "the team lacks a grant",
-        "An app of a team may use only the hosts, ports, target networks, secrets, certificates and resources of the nodes that the team was granted, whoever applies it. The message names each missing grant and the `flotilla team grant` command that adds it.",
+        "A team's app may use only the hosts, ports, target networks, secrets, certificates and node resources that \
+         were granted to the team, regardless of who applies it. The message names each missing grant and the \
+         `flotilla team grant` command that adds it.",
     ),
     explanation(
         "E0621",
@@ -432,101 +448,121 @@ pub(crate) const CODES: &[CodeExplanation] = &[
     ),
     explanation(
         "E0622",
-        "invalid change of a team",
-        "The team does not exist, a grant is malformed, or the change does not fit what the team owns. `flotilla team describe TEAM` shows its grants, members, apps, secrets and certificates.",
+        "invalid team change",
+        "The team does not exist, a grant is malformed, or the change conflicts with what the team owns. \
+         `flotilla team describe TEAM` shows its grants, members, apps, secrets and certificates.",
     ),
     explanation(
         "E0623",
-        "a quota of the team is exceeded",
+        "team quota exceeded",
         "The change would take the team beyond its quota of apps, hosts, secrets or filter memory. Delete what is unused, or have an admin raise the quota with `flotilla team grant`. Changes that do not increase the usage are always accepted.",
     ),
     explanation(
         "E0701",
-        "there is no such request",
-        "The HTTP API of a node has no such path, or the path does not take this verb: the header `Allow` of the answer says \
-         which it takes. `/v1/openapi.json` of every node lists all of them.",
+        "unknown path or method",
+        "The node's HTTP API has no such path, or the path does not support this method: the `Allow` response header \
+         lists the methods that it supports. `/v1/openapi.json` on every node lists all paths and methods.",
     ),
     explanation(
         "E0702",
-        "the request does not fit",
-        "A field has another name or another kind of value, or the body is no JSON or too long. The message names the place. \
-         `/v1/openapi.json` of every node describes each request.",
+        "invalid request",
+        "A field is unknown or has the wrong type, or the body is not JSON or is too large. The message gives the \
+         location. `/v1/openapi.json` on every node describes each request.",
     ),
     explanation(
         "E0703",
-        "another website asks",
-        "A page in a browser has sent the request, and it is not the dashboard of this node. Browsers say so in `Origin` and \
-         `Sec-Fetch-Site`, and a node does nothing for other websites: they could use the rights of whoever looks at them.",
+        "cross-origin request refused",
+        "The request was sent by a web page other than this node's dashboard, according to its `Origin` or \
+         `Sec-Fetch-Site` header. Nodes reject cross-origin requests, because another website could otherwise act \
+         with the permissions of its visitors (CSRF).",
     ),
     explanation(
         "E0704",
-        "a token is needed",
-        "The HTTP API knows people and programs by the token of a user, which `flotilla cluster user add NAME --role viewer` \
-         prints. It is sent as `Authorization: Bearer TOKEN`, and holds until it ends or its certificates have been taken. On the \
-         machine of a node its own user and root need none, if they ask by an IP address or `localhost` and no proxy is in \
-         between.",
+        "a token is required",
+        "The HTTP API authenticates users and programs with a user token, which \
+         `flotilla cluster user add NAME --role viewer` prints. Send it as `Authorization: Bearer TOKEN`. It is valid \
+         until it expires or has issued all of its certificates. On a node's own machine, root and the node's user \
+         need no token if they connect by IP address or `localhost` and not through a proxy.",
     ),
     explanation(
         "E0705",
-        "the port answers only on its machine",
-        "An open cluster has no users, so the HTTP API cannot know who asks from another machine. `flotilla cluster secure` closes \
-         the cluster, and then tokens let people in; with `public = true` in `[admin]` of node.toml everybody may look, and change \
-         nothing.",
+        "the HTTP API accepts only local requests",
+        "An insecure cluster has no users, so the HTTP API cannot authenticate requests from other machines. Once the \
+         cluster is secured (mTLS) with `flotilla cluster secure`, tokens grant access. With `public = true` in \
+         `[admin]` of node.toml, everyone gets read-only access.",
     ),
     explanation(
         "E0706",
         "too many streams are open",
-        "A node serves 256 streams of events over HTTP at the same time. Close some, or ask another node.",
+        "A node serves at most 256 concurrent event streams over HTTP. Close some, or use another node.",
     ),
     explanation(
         "W0701",
-        "few files may be open",
-        "Each client that is served needs two open files: one for its connection, one for that to a target. A node takes as many as the system allows it, and turns further clients away. LimitNOFILE in its systemd unit, or `ulimit -n` of who starts it, raises that; the unit that comes with Flotilla has 1048576.",
+        "the open file limit is low",
+        "Each proxied client needs two file descriptors: one for its connection and one for the connection to a \
+         target. A node uses as many as the system allows, and rejects further clients. Raise the limit with \
+         LimitNOFILE in its systemd unit, or with `ulimit -n` in the shell that starts it; the unit that comes with \
+         Flotilla sets 1048576.",
     ),
     explanation(
         "W0702",
         "the disk is nearly full",
-        "A disk that is read-only or fails gets this warning too. Below `[limits] free_space_min_bytes` a node refuses changes, because a log that cannot be written to stops it. Its traffic goes on. Free space where its data directory is, or give it a disk of its own.",
+        "A read-only or failing disk also causes this warning. Below `[limits] free_space_min_bytes` a node rejects \
+         changes, because a failed write to the Raft log would stop it. Its traffic continues. Free up space on the \
+         disk that holds its data directory, or give it a dedicated disk.",
     ),
     explanation(
         "W0703",
-        "few connections may wait",
-        "The kernel keeps new connections until the node takes them, and at most net.core.somaxconn for each port. A burst of more clients than that is turned away, or waits a second for its next attempt. Write the setting to a file in /etc/sysctl.d to keep it.",
+        "the listen backlog is small",
+        "The kernel queues new connections until the node accepts them, up to net.core.somaxconn per port. In a \
+         larger burst, further clients are rejected or wait a second for their next attempt. Write the setting to a \
+         file in /etc/sysctl.d to make it persistent.",
     ),
     explanation(
         "W0704",
-        "the firewall follows too many connections",
-        "Connection tracking (nf_conntrack) has a table of a fixed size. When it is full, the kernel drops new connections, and nothing in the log of the node says so. Raise net.netfilter.nf_conntrack_max, or exempt the ports of apps from tracking.",
+        "conntrack table is nearly full",
+        "The connection tracking table (nf_conntrack) has a fixed size. When it is full, the kernel drops new \
+         connections, and nothing appears in the node's log. Raise net.netfilter.nf_conntrack_max, or exempt the \
+         ports of apps from tracking.",
     ),
     explanation(
         "W0705",
-        "few local ports",
-        "Each connection to a target takes a local port, for a minute after its end as well. With few of them a busy node runs out towards a single target. Widen net.ipv4.ip_local_port_range, and leave out the ports that apps listen on.",
+        "the ephemeral port range is small",
+        "Each connection to a target uses a local port, which stays in TIME_WAIT for a minute after the connection \
+         closes. With a small range, a busy node runs out of ports for a single target. Widen \
+         net.ipv4.ip_local_port_range, and exclude the ports that apps listen on.",
     ),
     explanation(
         "W0706",
         "a certificate is about to expire",
-        "Clients refuse a certificate after its end. Put a new one in the same place, or `flotilla secret put` it: nodes read it by themselves within seconds, and no connection is closed.",
+        "Clients reject a certificate once it has expired. Replace the file with a new certificate, or upload one \
+         with `flotilla secret put`: nodes reload it automatically within seconds, and no connection is closed.",
     ),
     explanation(
         "W0711",
         "a port is not open",
-        "The fleet asks the node to serve an app on a port, and the node does not listen there: another program has the port, or the app was refused. `flotilla app describe APP` says which. Right after a change this lasts a moment: `flotilla check --wait 30s`.",
+        "The node is assigned to serve an app on a port, but is not listening there: another program holds the port, \
+         or the node rejected the app. `flotilla app describe APP` shows which. This is normal for a moment after a \
+         change: use `flotilla check --wait 30s`.",
     ),
     explanation(
         "W0712",
-        "a target does not answer",
-        "The health checks of a target fail, from the nodes that are named. From all of them: the server is down. From some: look at the network between them. `flotilla target list APP` has the reasons.",
+        "a target is unreachable",
+        "A target fails its health checks from the listed nodes. If it fails from all nodes, the server is down. If \
+         it fails from only some, check the network between them and the target. `flotilla target list APP` shows \
+         the reasons.",
     ),
     explanation(
         "W0713",
-        "an app does not serve as it should",
-        "Fewer nodes serve the app than have it, or its rollout has stopped or turned back. `flotilla app describe APP` and `flotilla rollout status APP` say why.",
+        "an app is not healthy",
+        "Not all nodes that the app is placed on are serving it, or its rollout has stopped or was rolled back. \
+         `flotilla app describe APP` and `flotilla rollout status APP` show why.",
     ),
     explanation(
         "W0714",
-        "a target is drained for long",
-        "Somebody took the server out by hand, and it gets nothing until that is taken back: `flotilla target undrain APP ADDR`. `flotilla events` says when, `flotilla audit` who.",
+        "a target has been drained for a long time",
+        "The target was drained manually, and receives no traffic until you run `flotilla target undrain APP ADDR`. \
+         `flotilla events` shows when it was drained, and `flotilla audit` shows by whom.",
     ),
     explanation(
         "W0715",
@@ -541,42 +577,50 @@ pub(crate) const CODES: &[CodeExplanation] = &[
     explanation(
         "W0717",
         "the fleet fails to get or renew a certificate",
-        "The message has the URL, the status and the CA's own text. The order is retried with growing pauses, and the app's other hosts are not affected. After a fix, `flotilla cert renew HOST` retries at once.",
+        "The message contains the URL, the status and the CA's own error text. The order is retried with backoff, and \
+         the app's other hosts are not affected. After a fix, `flotilla cert renew HOST` retries immediately.",
     ),
     explanation(
         "W0720",
-        "a node does not answer",
-        "The node is down, or cannot be reached from the one that was asked. The others serve on. `flotilla node list` shows since when.",
+        "a node is unreachable",
+        "The node is down, or cannot be reached from the node that handled the request. The other nodes keep serving. \
+         `flotilla node list` shows for how long it has been unreachable.",
     ),
     explanation(
         "W0721",
-        "the cluster decides nothing",
-        "Changes need a leader that a majority of the voters follows. Right after the death of one this lasts a few seconds. If it lasts, `flotilla cluster status` shows who is missing. Traffic goes on all the while.",
+        "the cluster cannot commit changes",
+        "Changes need a leader that a majority of the voters follows. After a leader fails, the election takes a few \
+         seconds. If the problem persists, `flotilla cluster status` shows which voters are missing. Traffic \
+         continues in the meantime.",
     ),
     explanation(
         "W0722",
-        "clocks do not agree",
-        "Nothing that the fleet decides depends on clocks. People read logs and events of several nodes in the wrong order, and a certificate may hold on one node and not on another. Run a time service such as chrony.",
+        "clock skew between nodes",
+        "The fleet's decisions do not depend on clocks. However, logs and events from several nodes appear out of \
+         order, and a certificate may be valid on one node but not on another. Run an NTP service such as chrony.",
     ),
     explanation(
         "W0723",
         "nodes run several versions",
-        "That is how a fleet is upgraded, and it serves on. What only the newer version knows cannot be used before all nodes run it.",
+        "This is normal during a rolling upgrade, and the fleet keeps serving. Features of the newer version cannot \
+         be used until all nodes run it.",
     ),
     explanation(
         "W0724",
         "the cluster has an alarm",
-        "Replicas disagree, or a node has set aside a store with changes that the cluster lacks. The message names the command to run. `flotilla cluster alarm clear` clears an alarm that has an id.",
+        "Replicas have diverged, or a node has set aside a store with changes that the cluster lacks. The message \
+         names the command to run. `flotilla cluster alarm clear` clears an alarm that has an id.",
     ),
     explanation(
         "W0730",
-        "the node file cannot be used",
-        "`flotilla node check -f FILE` shows everything that is wrong, with its place.",
+        "the node's configuration file is invalid",
+        "`flotilla node check -f FILE` shows every error in the file, with its location.",
     ),
     explanation(
         "W0731",
-        "a member is not reached",
-        "The node has to reach the members of its cluster on their port 7400, and they have to reach it. Look at firewalls, and at `[cluster] listen` of the member.",
+        "a member is unreachable",
+        "The node must be able to reach the members of its cluster on port 7400, and they must be able to reach it. \
+         Check the firewalls and the member's `[cluster] listen` setting.",
     ),
     explanation(
         "W0740",

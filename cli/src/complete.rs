@@ -1,7 +1,8 @@
-//! `flotilla __complete`: names of apps, nodes, targets and contexts for the completion of shells.
+//! `flotilla __complete`: shell completion of app, node, target and context names.
 //!
-//! The scripts of the shells pass on the words up to the cursor. What belongs there is found in the tree of verbs, so a
-//! new verb needs nothing here. Nobody waits for a fleet that does not answer at once, and nothing is said about it.
+//! The completion scripts pass the words up to the cursor. The kind of name to complete is derived from the clap
+//! command tree, so a new subcommand needs no change here. If the fleet does not respond quickly, completion silently
+//! returns nothing.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use crate::{
     exit::{Exit, Failure},
 };
 
-/// How long a shell waits for names after a press of the key.
+/// Timeout for fetching names from the fleet, while the user waits for the completion.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(1500);
 
 #[derive(Debug, clap::Args)]
@@ -26,7 +27,7 @@ pub(crate) struct Args {
     words: Vec<String>,
 }
 
-/// What the word at the cursor names.
+/// The kind of name to complete at the cursor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum NameKind {
     App,
@@ -71,12 +72,13 @@ async fn fetch_names(client: &Client, kind: NameKind) -> Vec<String> {
     }
 }
 
-/// Finds what the last word names. The arguments of all verbs call the same thing by the same name. PURE.
+/// Determines what kind of name the last word is. Relies on all subcommands using the same argument id for the same
+/// kind. PURE.
 fn name_kind_at_cursor(root: &Command, words: &[String]) -> Option<NameKind> {
     let (last, before) = words.split_last()?;
     let mut command = root;
     let mut positional: Vec<&str> = Vec::new();
-    // The option that the next word is the value of.
+    // The option whose value is the next word.
     let mut option: Option<&str> = None;
     for word in before {
         if option.take().is_some() {
@@ -105,7 +107,7 @@ fn name_kind_at_cursor(root: &Command, words: &[String]) -> Option<NameKind> {
     }
 }
 
-/// The name of an option whose value is the next word; `None` if it takes none, or has it already.
+/// Returns the id of the option `word` if the next word is its value; `None` if it takes no value or already has one.
 fn option_expecting_value<'a>(root: &'a Command, command: &'a Command, word: &str) -> Option<&'a str> {
     let is_match = |arg: &&clap::Arg| match word.strip_prefix("--") {
         Some(long) => arg.get_long() == Some(long),

@@ -1,4 +1,4 @@
-//! `flotilla context …`: the closed clusters that this user can speak to.
+//! `flotilla context …`: manages the user's credentials for secured (mTLS) clusters.
 
 pub(crate) mod key;
 pub(crate) mod store;
@@ -23,7 +23,7 @@ use crate::{
     table,
 };
 
-/// Environment variable.
+/// Environment variable with the path of a token file.
 const TOKEN_FILE_ENV: &str = "FLOTILLA_TOKEN_FILE";
 
 #[derive(Debug, Subcommand)]
@@ -32,39 +32,39 @@ pub(crate) enum ContextCommand {
     #[command(after_help = "Examples:
   flotilla context list")]
     List,
-    /// Use a context from now on, when neither --addr nor --context is given
+    /// Set the default context, used when neither --addr nor --context is given
     #[command(after_help = "Examples:
   flotilla context use fra
   flotilla context use")]
     Use {
-        /// Name of the context, as `context list` shows it; left out: ask the node on this machine again
+        /// Name of the context, as `context list` shows it; omit it to use the local node again
         name: Option<String>,
     },
-    /// Print a context, with its key, for another machine
+    /// Print a context, including its private key, for use on another machine
     #[command(after_help = "Examples:
   flotilla context export fra | ssh laptop flotilla context add fra
 
-Whoever has it can do what you can: send it over nothing that others read.")]
+Anyone who has the output has your permissions: send it only over a secure channel.")]
     Export {
         /// Name of the context, as `context list` shows it
         name: String,
     },
-    /// Get a certificate by a token of `cluster user add`, or keep a context that `context export` has printed
+    /// Get a certificate with a token from `cluster user add`, or import a context printed by `context export`
     #[command(after_help = "Examples:
   flotilla --addr 10.0.0.11 context add fra --token-file ann.token
   flotilla context add fra -f fra.toml
   ssh n1 flotilla context export fra | flotilla context add fra")]
     Add {
-        /// Name that the context gets on this machine
+        /// Name of the context on this machine
         name: String,
-        /// File with the token; the key is made here, and a node of --addr gives the certificate
+        /// File with the token; the key is generated locally, and a node at --addr issues the certificate
         #[arg(long, env = TOKEN_FILE_ENV, value_name = "FILE", conflicts_with = "file")]
         token_file: Option<String>,
-        /// File with the exported context; - is the standard input
+        /// File with the exported context, or - for stdin
         #[arg(short, long, default_value = "-")]
         file: String,
     },
-    /// Remove a context, and the key in it
+    /// Remove a context and its private key
     #[command(after_help = "Examples:
   flotilla context remove fra")]
     Remove {
@@ -94,7 +94,7 @@ pub(crate) fn run(command: ContextCommand, globals: &GlobalArgs) -> Result<Exit,
                 store::set_current(None)?;
             }
             globals.output.note(format!(
-                "{name} is forgotten here; its certificate still holds where it was copied to"
+                "removed context {name} from this machine; copies of its certificate remain valid"
             ));
         }
     }
@@ -125,7 +125,7 @@ fn list(globals: &GlobalArgs) -> Result<(), Failure> {
 fn add(name: &str, file: &str, globals: &GlobalArgs) -> Result<(), Failure> {
     if !is_valid_name(name) {
         return Err(Failure::usage(format!(
-            "`{name}` is no name for a context: letters, digits, `-`, `_` and `.` are"
+            "invalid context name `{name}`: only letters, digits, `-`, `_` and `.` are allowed"
         )));
     }
     let mut contents = String::new();
@@ -137,13 +137,12 @@ fn add(name: &str, file: &str, globals: &GlobalArgs) -> Result<(), Failure> {
         }
     }
     let context = parse(&contents).map_err(|reason| {
-        Failure::usage(format!("this is no context: {reason}"))
-            .help("`flotilla context export NAME` prints one")
+        Failure::usage(format!("invalid context: {reason}")).help("`flotilla context export NAME` prints one")
     })?;
     let name = Contexts::load().save(name, &context)?;
     globals
         .output
-        .note(format!("kept as {name}: `flotilla --addr {} cluster status`", context.addresses.join(",")));
+        .note(format!("saved as {name}: `flotilla --addr {} cluster status`", context.addresses.join(",")));
     Ok(())
 }
 
@@ -155,7 +154,7 @@ async fn enrol(name: String, file: String, globals: &GlobalArgs) -> Result<Exit,
         || json!({ "name": saved_name, "user": reply.user }),
         |style| {
             format!(
-                "{} you are {} of cluster {}, kept as context {saved_name}",
+                "{} you are {} of cluster {}, saved as context {saved_name}",
                 style.green("✓"),
                 reply.user,
                 reply.cluster_name
@@ -165,13 +164,13 @@ async fn enrol(name: String, file: String, globals: &GlobalArgs) -> Result<Exit,
     Ok(Exit::Done)
 }
 
-/// File with the token of a program, which gets its certificate when it first needs one.
+/// Path of the token file from the environment. Automated clients use it to obtain a certificate when they first need one.
 pub(crate) fn token_file() -> Option<String> {
     std::env::var(TOKEN_FILE_ENV).ok().filter(|file| !file.is_empty())
 }
 
-/// Makes a key here, and gets a certificate for it by the token in `file`. Returns the name under which it is kept: `name`, or that
-/// of the cluster.
+/// Generates a key locally and obtains a certificate for it with the token in `file`. Returns the name of the saved
+/// context (`name`, or else the cluster's name) and the node's reply.
 pub(crate) async fn redeem_token(
     file: &str,
     name: Option<&str>,
@@ -184,7 +183,7 @@ pub(crate) async fn redeem_token(
     let request = EnrolRequest { secret: token.secret(), public_key: key.public_key_der() };
     let client = Client::with_token(addresses, &token)?;
     let call = async |channel| cluster(channel).enrol(request.clone()).await;
-    // Once: a token may be good for one answer only.
+    // No retries: the token may be single-use.
     let reply = client.call_first_node(timeout, call).await?;
     let mut addresses = vec![client.first_address().to_owned()];
     addresses.extend(reply.addresses.iter().filter(|address| *address != client.first_address()).cloned());
@@ -207,5 +206,5 @@ fn find(name: &str) -> Result<store::Context, Failure> {
 
 pub(crate) fn not_found(name: &str) -> Failure {
     Failure::new(Exit::NotFound, format!("there is no context `{name}`"))
-        .help("`flotilla context list` shows them")
+        .help("`flotilla context list` lists the contexts")
 }

@@ -1,4 +1,4 @@
-//! `flotilla app convert`: turns the configuration of another proxy into specs.
+//! `flotilla app convert`: converts the configuration of another proxy to app specs.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,10 +18,10 @@ use crate::{
     exit::{Exit, Failure},
 };
 
-/// Turn the configuration of another proxy into specs
+/// Convert the configuration of another proxy to app specs
 ///
-/// The specs go to stdout, and a note about everything that could not be taken over as it was to stderr. The exit code
-/// is 1 if the specs need a correction before they can be applied.
+/// Prints the specs to stdout, and a note to stderr for each setting that was changed or dropped. Exits with 1 if the
+/// specs must be corrected before they can be applied.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla app convert --from fproxy config.json > apps.toml
@@ -30,7 +30,7 @@ pub(crate) struct Args {
     /// Proxy that the file was written for
     #[arg(long, value_enum)]
     from: SourceProxy,
-    /// Configuration of that proxy
+    /// Configuration file to convert
     file: PathBuf,
 }
 
@@ -42,23 +42,24 @@ enum SourceProxy {
 #[derive(Debug, PartialEq)]
 struct Conversion {
     apps: Vec<AppSpec>,
-    /// What is different from the old configuration, and why.
+    /// Differences from the original configuration, each with its reason.
     notes: Vec<String>,
-    /// Mistakes in the specs that have to be corrected by hand.
+    /// Validation errors in the specs, which the user must correct.
     errors: Vec<String>,
 }
 
 pub(crate) fn run(args: &Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let name = args.file.display();
-    let bytes = fs::read(&args.file).map_err(|error| Failure::usage(format!("read {name}: {error}")))?;
+    let bytes =
+        fs::read(&args.file).map_err(|error| Failure::usage(format!("failed to read {name}: {error}")))?;
     let text = decode_text(&bytes).map_err(|diagnostic| diagnostic_failure(&name.to_string(), diagnostic))?;
     let converted = match args.from {
         SourceProxy::Fproxy => convert_fproxy(&text),
     }
     .map_err(|error| match parse(&text, Format::Json) {
-        // The parser of specs says more about a file that is not JSON at all.
+        // The spec parser gives a better error for a file that is not valid JSON.
         Err(mut errors) if error.is_syntax() => diagnostic_failure(&name.to_string(), errors.remove(0)),
-        Ok(_) | Err(_) => Failure::usage(format!("{name} is not a configuration of fproxy: {error}")),
+        Ok(_) | Err(_) => Failure::usage(format!("{name} is not a valid fproxy configuration: {error}")),
     })?;
     globals.output.print(&file_to_toml(&converted.apps))?;
     for note in &converted.notes {
@@ -67,7 +68,7 @@ pub(crate) fn run(args: &Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     match converted.errors.as_slice() {
         [] => Ok(Exit::Done),
         errors => Err(errors.iter().fold(
-            Failure::new(Exit::Failed, "the specs need a correction before they can be applied"),
+            Failure::new(Exit::Failed, "the specs must be corrected before they can be applied"),
             |failure, message| failure.help(message.clone()),
         )),
     }
@@ -106,7 +107,7 @@ fn convert_fproxy(text: &str) -> Result<Conversion, serde_json::Error> {
         let name = app_name(&old_name, &taken);
         if name.as_str() != old_name {
             notes.push(format!(
-                "app `{old_name}` is `{name}` now: a name is a DNS label, and there is one of each"
+                "app `{old_name}` was renamed to `{name}`: app names must be unique DNS labels"
             ));
         }
         notes.extend(rest.keys().map(|key| unsupported_key_note(key, &format!(" of app `{name}`"))));
@@ -160,21 +161,21 @@ fn convert_fproxy(text: &str) -> Result<Conversion, serde_json::Error> {
 }
 
 fn unsupported_key_note(key: &str, location: &str) -> String {
-    format!("`{key}`{location} has no counterpart and was left out")
+    format!("`{key}`{location} has no equivalent and was dropped")
 }
 
-/// The name of the converted app: the DNS label closest to `name` that is not taken yet.
+/// Returns the name of a converted app: the DNS label closest to `name` that is not taken yet.
 fn app_name(name: &str, taken: &BTreeSet<AppName>) -> AppName {
     let mut label = String::new();
     for c in name.chars().map(|c| c.to_ascii_lowercase()) {
         match c {
             'a'..='z' | '0'..='9' => label.push(c),
-            // A run of other characters becomes one `-`, and nothing at the start.
+            // A run of other characters becomes one `-`, or is dropped at the start.
             _ if label.is_empty() || label.ends_with('-') => {}
             _ => label.push('-'),
         }
     }
-    // This leaves room for a number at the end: a DNS label has at most 63 characters.
+    // Leave space for a numeric suffix: a DNS label has at most 63 characters.
     label.truncate(58);
     let label = match label.trim_end_matches('-') {
         "" => "app",
@@ -186,7 +187,7 @@ fn app_name(name: &str, taken: &BTreeSet<AppName>) -> AppName {
         .into_iter()
         .chain([label.to_owned()].into_iter().chain(numbered).filter_map(|label| AppName::parse(&label).ok()))
         .find(|name| !taken.contains(name))
-        .expect("the numbers go on for longer than a file")
+        .expect("there are more suffixes than apps")
 }
 
 #[cfg(test)]
@@ -210,7 +211,7 @@ mod tests {
         assert!(listen.iter().all(|listen| listen.protocol == Protocol::Tcp));
         assert_eq!(apps.iter().map(|app| app.targets.len()).sum::<usize>(), 7);
         assert_eq!(parse(&file_to_toml(&apps), Format::Toml).unwrap(), apps);
-        // The same file is a spec as it is.
+        // The unconverted file is also a valid spec.
         assert_eq!(parse(SAMPLE_CONFIG, Format::Json).unwrap(), apps);
     }
 
@@ -245,9 +246,9 @@ mod tests {
         assert_eq!(
             notes,
             [
-                "`Debug` has no counterpart and was left out",
-                "app `a_b` is `a-b` now: a name is a DNS label, and there is one of each",
-                "`Sticky` of app `a-b` has no counterpart and was left out",
+                "`Debug` has no equivalent and was dropped",
+                "app `a_b` was renamed to `a-b`: app names must be unique DNS labels",
+                "`Sticky` of app `a-b` has no equivalent and was dropped",
             ]
         );
         assert_eq!(

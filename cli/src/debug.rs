@@ -1,4 +1,4 @@
-//! `flotilla debug …`: what others need to find out what is wrong.
+//! `flotilla debug …`: collects diagnostics for bug reports.
 
 mod dump;
 

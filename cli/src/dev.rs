@@ -1,7 +1,7 @@
-//! `flotilla dev`: a whole fleet on this machine, to try things out.
+//! `flotilla dev`: runs a complete fleet on this machine, for trying Flotilla out.
 //!
-//! The nodes are processes of this same program, started with `node run` and asked over gRPC like any other node. Such
-//! a fleet differs from a real one only in that its nodes share the disks, the network and the fate of one machine.
+//! The nodes are child processes of this program, started with `node run` and controlled over gRPC like any other node.
+//! The only difference from a real fleet is that the nodes share one machine's disks and network, and fail with it.
 
 mod banner;
 mod bootstrap;
@@ -33,26 +33,26 @@ use crate::{
     spec_file,
 };
 
-/// How long each step of the start may take: the nodes form a cluster, and the demo app serves.
+/// Timeout for each startup step: forming the cluster, and getting the demo app to serve.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// Pause between two checks of something that comes up in milliseconds.
+/// Interval for polling startup conditions, which are usually met within milliseconds.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Error code for a fleet that did not start. The logs of its nodes say why, and are kept.
+/// Error code for a fleet that failed to start. The node logs are kept in that case, because they contain the cause.
 const STARTUP_FAILED: &str = "E0508";
-/// Most nodes that `flotilla dev` starts.
+/// Maximum number of nodes that `flotilla dev` starts.
 const NODES_MAX: u8 = 9;
 
-/// Run a whole fleet on this machine, with a demo app
+/// Run a complete fleet on this machine, with a demo app
 ///
-/// Each node is a process of its own with an address of its own: 127.0.0.1, 127.0.0.2 and so on.
-/// Ctrl-C stops all of them and removes what they wrote, unless --data-dir is given.
+/// Each node is a separate process with its own address: 127.0.0.1, 127.0.0.2 and so on. Ctrl-C stops all nodes and
+/// deletes their data, unless --data-dir is given.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla dev
-  flotilla dev --open                         the dashboard in your browser, too
+  flotilla dev --open                         also open the dashboard in your browser
   flotilla dev --nodes 5 --no-demo
-  flotilla dev --data-dir ./fleet             keeps the fleet for the next start
-  flotilla dev --app web.toml                 your app instead of the demo")]
+  flotilla dev --data-dir ./fleet             keep the fleet's data for the next run
+  flotilla dev --app web.toml                 run your app instead of the demo")]
 pub(crate) struct Args {
     /// Number of nodes
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=i64::from(NODES_MAX)))]
@@ -60,22 +60,22 @@ pub(crate) struct Args {
     /// Apply this file instead of the demo app
     #[arg(long, value_name = "FILE", conflicts_with = "no_demo")]
     app: Option<String>,
-    /// Keep the fleet's data in this directory, and continue with the fleet that is in it
+    /// Keep the fleet's data in this directory, and resume the fleet that is already stored there
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// Start without the demo app
     #[arg(long)]
     no_demo: bool,
-    /// Open the dashboard in the browser: $BROWSER, or that of the system
+    /// Open the dashboard in $BROWSER, or in the system's default browser
     #[arg(long)]
     open: bool,
     /// Port of the demo app
     #[arg(long, value_name = "PORT", default_value_t = 8080)]
     port: u16,
-    /// gRPC port of the nodes; the dashboard, health and metrics are on the port above it
+    /// gRPC port of the nodes; the dashboard, health checks and metrics use the next port
     #[arg(long, value_name = "PORT", default_value_t = 7400, value_parser = clap::value_parser!(u16).range(1..65000))]
     api_port: u16,
-    /// Let all nodes share 127.0.0.1, as on systems that have no other loopback address
+    /// Run all nodes on 127.0.0.1, as on systems that have no other loopback address
     #[arg(long, hide = true)]
     one_address: bool,
     /// Log filter of the nodes, such as info or flotilla_node=debug,info
@@ -121,7 +121,7 @@ async fn start(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     outcome.map(|()| Exit::Done)
 }
 
-/// Forms the cluster, prints the banner, and restarts nodes that end. Returns only with a failure.
+/// Forms the cluster, prints the banner, and restarts nodes that exit. Returns only on failure.
 async fn serve(
     args: &Args,
     user_specs: Option<Specs>,
@@ -131,7 +131,7 @@ async fn serve(
     children: &mut Children,
 ) -> Result<(), Failure> {
     let started = Instant::now();
-    // A node that ends while it starts fails the command at once: asking it again would not help.
+    // Fail immediately if a node exits during startup: retrying requests to it would not help.
     let status = tokio::select! {
         formed = form_cluster(layout) => formed?,
         failure = children.wait_for_first_exit() => return Err(failure),
@@ -158,10 +158,10 @@ async fn serve(
     if args.open
         && let Err(error) = open::open(&dashboard).await
     {
-        globals.output.note(format!("the dashboard is at {dashboard}, and was not opened: {error}"));
+        globals.output.note(format!("failed to open the dashboard at {dashboard}: {error}"));
     }
 
-    // The fleet keeps running even if the user's app does not come to serve.
+    // The fleet keeps running even if the user's app fails to roll out.
     let apply_user_specs = async {
         if let Some(specs) = user_specs
             && let Err(failure) = apply(globals, &mut client, &specs).await
@@ -180,7 +180,7 @@ fn startup_failure(message: &str) -> Failure {
     Failure::new(Exit::Failed, message).code(STARTUP_FAILED)
 }
 
-/// Directory of the nodes' data, which is removed at the end or kept for the next start.
+/// The directory for the nodes' data. It is either deleted on exit or kept for the next run.
 enum DataDir {
     Temporary(TempDir),
     Persistent(PathBuf),
@@ -204,14 +204,14 @@ impl DataDir {
         }
     }
 
-    /// Keeps a temporary directory after the end, for the logs in it.
+    /// Prevents a temporary directory from being deleted on exit, to preserve the logs in it.
     fn persist(self) {
         if let Self::Temporary(dir) = self {
             drop(dir.keep());
         }
     }
 
-    /// The directory if it is kept for the next start; `None` if it is temporary.
+    /// Returns the directory if it is kept for the next run, or `None` if it is temporary.
     fn persistent_path(&self) -> Option<&Path> {
         match self {
             Self::Temporary(_) => None,

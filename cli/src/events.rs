@@ -1,4 +1,4 @@
-//! `flotilla events` and `flotilla rollout events`: show what happened in the fleet, and why.
+//! `flotilla events` and `flotilla rollout events`: print the fleet's event log.
 
 use std::time::Duration;
 
@@ -19,24 +19,24 @@ use crate::{
     table::{self, number, or_dash, text},
 };
 
-/// Pause before a watch that broke is opened again.
+/// Delay before a broken event stream is reopened.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
-/// Show what happened in the fleet and why: elections, placements, rollouts, drains, scaling and repairs
+/// Show fleet events: elections, placements, rollouts, drains, scaling and repairs
 ///
-/// The oldest event comes first. The fleet keeps the last 1,000 events, whichever node leads.
+/// Events are listed oldest first. The fleet keeps the last 1,000 events, also across leader changes.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla events --since 1h
-  flotilla events -f                    what is kept, and then what happens
+  flotilla events -f                    stored events, then new ones
   flotilla events -f -o json | jq 'select(.app == \"web\")'
-  flotilla rollout events web           of one app")]
+  flotilla rollout events web           events of one app")]
 pub(crate) struct Args {
     #[command(flatten)]
     which: EventOptions,
 }
 
-/// Show what happened to an app: each step of its rollouts, and what decided it
+/// Show the events of an app: each step of its rollouts, with the reason
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla rollout events web
@@ -53,7 +53,7 @@ struct EventOptions {
     /// Keep running and show new events as they happen
     #[arg(short, long)]
     follow: bool,
-    /// Show only events that are at most this old, such as 1h
+    /// Show only events newer than this, such as 1h
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     since: Option<Duration>,
 }
@@ -76,7 +76,7 @@ async fn show(app: String, options: &EventOptions, globals: &GlobalArgs) -> Resu
     let response = client.read(async |channel| {
         let mut stream = fleet(channel).watch_events(request.clone()).await?.into_inner();
         let reply = stream.message().await?;
-        reply.map(Response::new).ok_or_else(|| Status::unavailable("the answer broke off"))
+        reply.map(Response::new).ok_or_else(|| Status::unavailable("the event stream ended unexpectedly"))
     });
     let reply = match response.await {
         Ok(reply) => reply,
@@ -84,7 +84,7 @@ async fn show(app: String, options: &EventOptions, globals: &GlobalArgs) -> Resu
     };
     let EventsReply { events, forgotten, .. } = &reply;
     if *forgotten {
-        globals.output.note("events before these have been forgotten: the fleet keeps the last 1,000");
+        globals.output.note("older events were discarded: the fleet keeps the last 1,000");
     }
     globals.output.emit(
         "EventList",
@@ -94,8 +94,8 @@ async fn show(app: String, options: &EventOptions, globals: &GlobalArgs) -> Resu
     Ok(Exit::Done)
 }
 
-/// Prints events as they happen, until the command is interrupted. If the node that sends them dies, another one goes
-/// on.
+/// Prints events as they happen, until the command is interrupted. If the node that streams them fails, continues with
+/// another node.
 async fn follow(mut request: WatchEventsRequest, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let mut client = globals.client();
     client.discover_nodes().await;
@@ -105,13 +105,13 @@ async fn follow(mut request: WatchEventsRequest, globals: &GlobalArgs) -> Result
         let opened = client.read(async |channel| fleet(channel).watch_events(request.clone()).await).await;
         match opened {
             Ok(mut stream) => {
-                // A stream that breaks is opened again, and goes on after the last event that was shown.
+                // A broken stream is reopened, and resumes after the last event that was printed.
                 while let Some(reply) = crate::exit::next_message(&mut stream).await? {
                     if reply.forgotten {
                         globals.output.note(if has_received {
-                            "events have been forgotten before they were told"
+                            "some events were discarded before they could be shown"
                         } else {
-                            "events before these have been forgotten: the fleet keeps the last 1,000"
+                            "older events were discarded: the fleet keeps the last 1,000"
                         });
                     }
                     let rendered = match globals.output.format {
@@ -136,12 +136,12 @@ async fn follow(mut request: WatchEventsRequest, globals: &GlobalArgs) -> Result
     }
 }
 
-/// Renders one table that comes in parts.
+/// Renders batches of events as one continuous table.
 struct EventTable {
     output: Output,
-    /// Whether the names of the columns are still to come, with the first part.
+    /// Whether the header row still has to be printed, with the first batch.
     needs_headers: bool,
-    /// Widths of the longest name of an app and of a node so far, in bytes.
+    /// Lengths of the longest app name and the longest node name so far, in bytes.
     widths: (usize, usize),
 }
 

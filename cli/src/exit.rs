@@ -1,6 +1,6 @@
-//! How a verb ends: the exit codes, and the failures that lead to them.
+//! Exit codes, and the errors that map to them.
 //!
-//! The one place where a gRPC status becomes something for people and scripts.
+//! This is the only place where a gRPC status is converted to an error message and an exit code.
 
 use std::{fmt, io, process::ExitCode};
 
@@ -9,25 +9,25 @@ use tonic::{Code, Status};
 
 use crate::output::Style;
 
-/// Exit code of the program. Scripts rely on these numbers: none ever changes its meaning.
+/// Exit code of the program. Scripts rely on these numbers, so their meanings never change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Exit {
     Done = 0,
-    /// The operation was refused, or was carried out and did not succeed, such as a rollout that was rolled back.
+    /// The operation was rejected, or ran without success, such as a rollout that was rolled back.
     Failed = 1,
-    /// The command line or a spec is invalid (clap's own code too).
+    /// The command line or a spec is invalid. clap uses the same exit code.
     Usage = 2,
-    /// No node answered, or not in time.
+    /// No node could be reached, or the operation timed out.
     Unreachable = 3,
     /// The cluster has no leader, so nothing can be changed.
     NoLeader = 4,
-    /// The fleet or the app has changed since the version that the command was meant for.
+    /// The fleet or the app is no longer at the version that the command expected.
     Conflict = 5,
-    /// The app, version, node or other thing that was named does not exist.
+    /// The named app, version, node or other object does not exist.
     NotFound = 6,
     /// `app plan --exit-code`: changes are pending.
     Pending = 10,
-    /// The user pressed Ctrl-C. The number is 128 + SIGINT, as shells count.
+    /// The user pressed Ctrl-C. The value is 128 + SIGINT, following the shell convention.
     Interrupted = 130,
 }
 
@@ -37,7 +37,7 @@ impl From<Exit> for ExitCode {
     }
 }
 
-/// Why a verb failed, and what the user can do about it.
+/// The error of a command: its exit code, message and hints for the user.
 #[derive(Clone, Debug)]
 pub(crate) struct Failure {
     pub(crate) exit: Exit,
@@ -47,14 +47,14 @@ pub(crate) struct Failure {
     pub(crate) help: Vec<String>,
 }
 
-/// gRPC metadata key for the error code of a node.
+/// gRPC metadata key for the error code sent by a node.
 const CODE_KEY: &str = "flotilla-code";
-/// gRPC metadata key for the advice of a node, percent-encoded.
+/// gRPC metadata key for the help text sent by a node, percent-encoded.
 const HELP_KEY: &str = "flotilla-help";
-/// gRPC metadata key for the advice of a node in UTF-8. It is a binary key because gRPC's text metadata is ASCII.
+/// gRPC metadata key for the help text sent by a node, in UTF-8. It is a binary key because gRPC text metadata is ASCII.
 const HELP_KEY_BINARY: &str = "flotilla-help-bin";
 
-/// Error code for "no leader, or no quorum to follow it".
+/// Error code for a cluster that has no leader or no quorum.
 const NO_LEADER: &str = "E0401";
 
 impl Failure {
@@ -66,7 +66,7 @@ impl Failure {
         Self::new(Exit::Usage, message)
     }
 
-    /// A failure without a message and with exit code 0, for a verb that ended early because stdout was closed.
+    /// Creates a failure with no message and exit code 0, for a command that stops early because stdout was closed.
     fn silent() -> Self {
         Self::new(Exit::Done, "")
     }
@@ -135,23 +135,23 @@ impl From<Status> for Failure {
     }
 }
 
-/// The error code that the node itself gave; `None` when the answer did not come from a node.
+/// Returns the error code sent by the node, or `None` if the status did not come from a node.
 pub(crate) fn server_code(status: &Status) -> Option<&str> {
     status.metadata().get(CODE_KEY).and_then(|value| value.to_str().ok())
 }
 
-/// Whether the call may succeed at another node, or at the same one in a while.
+/// Whether the call may succeed on another node, or on the same node later.
 pub(crate) fn is_transient(status: &Status) -> bool {
     matches!(exit_for_status(status), Exit::Unreachable | Exit::NoLeader)
 }
 
-/// Whether the node itself refuses, and any other node would refuse as well.
+/// Whether the node rejected the call with an error that every other node would return too.
 pub(crate) fn is_final(status: &Status) -> bool {
     server_code(status).is_some() && !is_transient(status)
 }
 
-/// The next message of a stream that is followed; `None` if it broke off and should be opened again. Fails if the node has
-/// ended it for good, because the caller's access was revoked.
+/// Returns the next message of a long-lived stream, or `None` if the stream ended or broke and should be reopened.
+/// Fails if the node closed it with a permanent error, as it does when the caller's access is revoked.
 pub(crate) async fn next_message<T>(stream: &mut tonic::Streaming<T>) -> Result<Option<T>, Failure> {
     match stream.message().await {
         Err(status) if is_final(&status) => Err(status.into()),
@@ -167,7 +167,7 @@ fn exit_for_status(status: &Status) -> Exit {
         Code::Aborted => Exit::Conflict,
         Code::Unavailable if server_code(status) == Some(NO_LEADER) => Exit::NoLeader,
         Code::Unavailable | Code::DeadlineExceeded => Exit::Unreachable,
-        // hyper reports a connection that broke in the middle of a call in these ways.
+        // hyper reports a connection that is lost during a call with these codes.
         Code::Cancelled | Code::Unknown if server_code(status).is_none() => Exit::Unreachable,
         Code::Cancelled
         | Code::Unknown
@@ -184,7 +184,7 @@ fn exit_for_status(status: &Status) -> Exit {
 
 fn status_message(status: &Status) -> String {
     match status.message() {
-        "" => format!("the node answered `{}`", status.code()),
+        "" => format!("the node returned `{}`", status.code()),
         message => message.to_owned(),
     }
 }
@@ -197,7 +197,7 @@ fn server_help(status: &Status) -> Option<String> {
     metadata.get(HELP_KEY).and_then(|value| value.to_str().ok()).map(percent_decode)
 }
 
-/// Decodes percent-encoded text (RFC 3986 §2.1). What is not an escape stays as it is.
+/// Decodes percent-encoded text (RFC 3986 §2.1). Invalid escapes are left unchanged.
 fn percent_decode(text: &str) -> String {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();

@@ -31,8 +31,8 @@ pub(crate) fn run(args: &Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
         return Ok(Exit::Done);
     };
     let page = pages().find(|page| page.code.eq_ignore_ascii_case(code)).ok_or_else(|| {
-        Failure::new(Exit::NotFound, format!("there is no error code `{code}`"))
-            .help("`flotilla explain` lists them all")
+        Failure::new(Exit::NotFound, format!("unknown error code `{code}`"))
+            .help("run `flotilla explain` to list all error codes")
     })?;
     globals.output.emit("Code", || to_json(&page), |style| render(&page, style))?;
     Ok(Exit::Done)
@@ -44,7 +44,7 @@ pub(crate) struct CodePage {
     pub(crate) text: &'static str,
 }
 
-/// All error codes in order. Those of specs (E01xx) come after the first code of nodes, E0100.
+/// Returns the pages of all error codes, in order. The spec errors (E01xx) follow E0100, the first entry of `CODES`.
 pub(crate) fn pages() -> impl Iterator<Item = CodePage> {
     let to_page = |entry: &CodeExplanation| CodePage {
         code: entry.code.to_owned(),
@@ -75,7 +75,7 @@ mod tests {
 
     use super::*;
 
-    /// Codes that stand as texts of their own in the sources below a folder.
+    /// Collects the error codes that appear as string literals in the Rust sources under a directory.
     fn collect_codes(dir: &Path, found: &mut BTreeSet<String>) {
         for entry in fs::read_dir(dir).unwrap() {
             let path = entry.unwrap().path();
@@ -103,6 +103,6 @@ mod tests {
         let documented: BTreeSet<String> = pages().map(|page| page.code).collect();
         let missing: Vec<_> = printed.difference(&documented).collect();
         assert!(printed.len() > 60, "{printed:?}");
-        assert!(missing.is_empty(), "say in codes.rs what these mean: {missing:?}");
+        assert!(missing.is_empty(), "add explanations for these codes to codes.rs: {missing:?}");
     }
 }

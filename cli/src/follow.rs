@@ -1,8 +1,7 @@
 //! Follows rollouts until they have finished.
 //!
-//! Watching has no part in a rollout: the fleet goes on when the terminal closes. So a watch that
-//! breaks, because the node behind it died, is opened again at another node; only the fleet's own
-//! word makes a rollout a failure.
+//! Watching does not affect a rollout, which continues when the terminal is closed. If a watch stream breaks because
+//! its node failed, it is reopened on another node. A rollout counts as failed only if the fleet reports it as failed.
 
 mod render;
 mod screen;
@@ -29,27 +28,27 @@ use crate::{
     output::{Format, Output},
 };
 
-/// Most rollouts that are watched at the same time; the others wait for their turn.
+/// Maximum number of rollouts that are watched concurrently. The others are queued.
 const WATCHES_MAX: usize = 64;
-/// Pause before a watch that broke is opened again.
+/// Delay before a broken watch stream is reopened.
 const RECONNECT_DELAY: Duration = Duration::from_millis(300);
-/// How long "not found" is no failure: a node that has just been asked may not have applied the change yet.
+/// How long "not found" errors are retried, because the queried node may not have applied the change yet.
 const NOT_FOUND_GRACE: Duration = Duration::from_secs(5);
 
-/// A rollout to follow, identified by the generation that it leads to.
+/// Identifies a rollout by its app and the generation that it rolls out.
 #[derive(Clone, Debug)]
 pub(crate) struct RolloutRef {
     pub(crate) app: String,
-    /// Generation that the rollout leads to; 0 = the newest.
+    /// The generation that is rolled out; 0 = the newest.
     pub(crate) generation: u64,
 }
 
-/// How far to follow a rollout.
+/// The point at which to stop following a rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WaitUntil {
-    /// The rollout is followed until every live node has the generation ready.
+    /// Stop when the new generation is ready on every live node.
     Ready,
-    /// The rollout is followed until it has finished, whichever way it ended.
+    /// Stop when the rollout has finished, successfully or not.
     Finished,
 }
 
@@ -59,14 +58,14 @@ impl WaitUntil {
     }
 }
 
-/// How the rollouts that were followed have ended.
+/// The final state of the watched rollouts, and the resulting exit code.
 pub(crate) struct WatchResult {
     /// The rollouts, in the order in which they finished.
     pub(crate) rollouts: Vec<Rollout>,
     pub(crate) exit: Exit,
 }
 
-/// Shows the progress of each rollout and how it ended. Ctrl-C ends only the watching; the rollouts go on.
+/// Shows the progress and the result of each rollout. Ctrl-C only stops watching; the rollouts continue.
 pub(crate) async fn follow(
     globals: &GlobalArgs,
     client: &mut Client,
@@ -108,7 +107,8 @@ pub(crate) async fn follow(
             Ok(rollout) => rollout,
             Err(failure) => {
                 screen.clear();
-                return Err(failure.help(format!("the rollout goes on: `{}`", reattach_command(&[app]))));
+                return Err(failure
+                    .help(format!("the rollout continues; watch it with `{}`", reattach_command(&[app]))));
             }
         };
         screen.finish(&rollout.app, || print_result(&globals.output, &rollout, started.elapsed()))?;
@@ -129,12 +129,13 @@ pub(crate) async fn wait_until_finished(
     watch(client, |_| {}, rollout_ref, WaitUntil::Finished, deadline).await
 }
 
-/// Prints how a rollout ended. Success is an answer for stdout, unless that is for JSON; anything else goes to stderr.
+/// Prints the result of a rollout. Success goes to stdout, unless the output format is JSON; everything else goes to
+/// stderr.
 fn print_result(output: &Output, rollout: &Rollout, elapsed: Duration) -> Result<(), Failure> {
     if !rollout.finished {
         let (app, version) = (&rollout.app, rollout.to_version);
         output.note(format!(
-            "✓ {app} {version} is ready on every live node; it goes on: {}",
+            "✓ {app} {version} is ready on every live node; watch the rest of the rollout with: {}",
             reattach_command(std::slice::from_ref(app))
         ));
         return Ok(());
@@ -159,7 +160,7 @@ fn print_result(output: &Output, rollout: &Rollout, elapsed: Duration) -> Result
     Ok(())
 }
 
-/// Watches a rollout until `until` is met, and asks another node when one stops answering. Fails at `deadline`.
+/// Watches a rollout until `until` is met, switching to another node if the stream breaks. Fails at `deadline`.
 async fn watch(
     client: &Client,
     on_update: impl Fn(&Rollout),
@@ -215,7 +216,7 @@ async fn watch(
 
 fn timeout_error(app: &str, last: Option<&Rollout>) -> Failure {
     let pending = last.map(pending_nodes).filter(|pending| !pending.is_empty());
-    let pending = pending.map_or(String::new(), |pending| format!("; behind: {pending}"));
+    let pending = pending.map_or(String::new(), |pending| format!("; pending nodes: {pending}"));
     Failure::new(
         Exit::Unreachable,
         format!("the rollout of `{app}` has not finished within --timeout{pending}"),
@@ -223,7 +224,7 @@ fn timeout_error(app: &str, last: Option<&Rollout>) -> Failure {
 }
 
 fn detached_message(apps: &[String]) -> String {
-    format!("detached; the rollout goes on. Watch it again with: {}", reattach_command(apps))
+    format!("detached; the rollout continues. Watch it again with: {}", reattach_command(apps))
 }
 
 fn reattach_command(apps: &[String]) -> String {

@@ -1,22 +1,22 @@
-//! Numbers and times as people read them.
+//! Formats numbers, sizes and times for display.
 
 use std::time::Duration;
 
 use jiff::{Timestamp, tz::TimeZone};
 
-/// An elapsed time as on a clock: `0:38`, `1:02:09`.
+/// Formats an elapsed time in stopwatch style: `0:38`, `1:02:09`.
 pub(crate) fn clock_time(elapsed: Duration) -> String {
     let seconds = elapsed.as_secs();
     let (hours, minutes, seconds) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
     if hours > 0 { format!("{hours}:{minutes:02}:{seconds:02}") } else { format!("{minutes}:{seconds:02}") }
 }
 
-/// An elapsed time in seconds, for waits that should be short: `1.2s`.
+/// Formats a short elapsed time in seconds: `1.2s`.
 pub(crate) fn seconds(elapsed: Duration) -> String {
     format!("{:.1}s", elapsed.as_secs_f64())
 }
 
-/// An age, given in milliseconds, in its two largest units: `4d2h`, `3m12s`, `0s`.
+/// Formats an age, given in milliseconds, in its two largest units: `4d2h`, `3m12s`, `0s`.
 pub(crate) fn age(ms: u64) -> String {
     let seconds = ms / 1000;
     let units =
@@ -31,7 +31,7 @@ pub(crate) fn age(ms: u64) -> String {
         .collect()
 }
 
-/// A number of bytes in the largest unit that fits: `11.2MiB`.
+/// Formats a byte count in the largest unit that fits: `11.2MiB`.
 #[allow(clippy::cast_precision_loss, reason = "one decimal is shown")]
 pub(crate) fn bytes(bytes: u64) -> String {
     let mut value = bytes as f64;
@@ -47,17 +47,17 @@ pub(crate) fn bytes(bytes: u64) -> String {
     if unit == "B" { format!("{bytes}B") } else { format!("{value:.1}{unit}") }
 }
 
-/// A time of the fleet's clock (milliseconds since 1970, UTC) in the time zone of the reader.
+/// Formats a Unix timestamp in milliseconds as a date and time in `zone`.
 pub(crate) fn local_time(ms: u64, zone: &TimeZone) -> String {
     timestamp(ms).to_zoned(zone.clone()).strftime("%Y-%m-%d %H:%M:%S").to_string()
 }
 
-/// A time of the fleet's clock (milliseconds since 1970, UTC) for programs: RFC 3339, in UTC.
+/// Formats a Unix timestamp in milliseconds as RFC 3339, in UTC.
 pub(crate) fn rfc3339(ms: u64) -> String {
     format!("{:.3}", timestamp(ms))
 }
 
-/// Text that others have written, without the control characters that a terminal would obey.
+/// Replaces the control characters in untrusted text, so that it is safe to print to a terminal.
 pub(crate) fn printable(text: &str) -> String {
     text.replace(char::is_control, "\u{fffd}")
 }
@@ -66,8 +66,8 @@ pub(crate) fn plural(count: usize, noun: &str) -> String {
     if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}s") }
 }
 
-/// A time from milliseconds since 1970. A clock that is far off (year 10000) must not end the command, so later times
-/// become the last one that can be shown.
+/// Converts Unix milliseconds to a timestamp. Values beyond the year 9999 are clamped, so that a wrong clock does not
+/// make the command fail.
 fn timestamp(ms: u64) -> Timestamp {
     i64::try_from(ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok()).unwrap_or(Timestamp::MAX)
 }

@@ -1,5 +1,5 @@
-//! The answers of a fleet as JSON. Scripts rely on the names of the fields: they are spelled out here, so that renaming
-//! a field of the protocol does not rename one of theirs.
+//! Converts API responses to JSON. Scripts rely on the field names, so they are spelled out here: renaming a protobuf
+//! field must not change the output.
 
 use flotilla_api::v1::{
     App, AppChanged, AppDescription, AppPlan, Balancer, BalancerStatus, ClusterStatusReply, Event,
@@ -134,7 +134,7 @@ pub(crate) fn description(description: &AppDescription) -> Value {
     })
 }
 
-/// The state of one generation on one node.
+/// Converts the state of one generation on one node.
 fn node_generation(node: &NodeGeneration) -> Value {
     json!({
         "node": node.node,
@@ -313,7 +313,8 @@ pub(crate) fn alarm(alarm: &flotilla_api::v1::Alarm) -> Value {
     json!({ "id": id, "message": alarm.message, "timeMs": id.map(|_| alarm.time_ms) })
 }
 
-/// Whether a cluster is `open` or `closed`. Nodes of version 0.1 leave that out, and are open.
+/// Returns the cluster's `trust` value: `closed` for a secured (mTLS) cluster, `open` for an insecure one. Nodes of
+/// version 0.1 omit it and are always insecure.
 fn trust_or_default(trust: &str) -> &str {
     if trust.is_empty() { "open" } else { trust }
 }
@@ -332,12 +333,12 @@ pub(crate) fn outcome(outcome: Outcome) -> &'static str {
     }
 }
 
-/// An id or version, or `None` for 0, which is how the protocol writes "none". Both count from 1.
+/// Returns an id or version, or `None` for 0, which means "none" in the protocol. Both start at 1.
 fn nonzero_id(id: u64) -> Option<u64> {
     (id != 0).then_some(id)
 }
 
-/// A spec as a part of the document, from its canonical JSON.
+/// Parses the canonical JSON of a spec, to embed it in a document.
 fn spec(bytes: &[u8]) -> Value {
     serde_json::from_slice(bytes).unwrap_or_default()
 }

@@ -1,5 +1,5 @@
-//! `flotilla lb export`: writes where apps serve, as configuration for a load balancer that the fleet cannot reach
-//! itself.
+//! `flotilla lb export`: exports the endpoints of apps as configuration for a load balancer that the fleet cannot
+//! update directly.
 
 use std::{
     path::{Path, PathBuf},
@@ -16,7 +16,7 @@ use crate::{
     exit::{Exit, Failure},
 };
 
-/// Pause before a watch that broke is opened again.
+/// Delay before a broken watch stream is reopened.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Subcommand)]
@@ -24,18 +24,18 @@ pub(crate) enum LbCommand {
     Export(Args),
 }
 
-/// Print where apps serve, as the configuration of a load balancer
+/// Export the endpoints of apps as load balancer configuration
 ///
-/// Prints a whole file to start from. With --servers-only it prints only the part that changes when nodes do, for a
-/// file of yours to include (haproxy, nginx) or to be read beside it (envoy). With --watch, on the machine of the load
-/// balancer, it keeps a file up to date and runs a command after each change.
+/// Prints a complete file to use as a starting point. With --servers-only, prints only the part that depends on the
+/// nodes, to be included in your own file (haproxy, nginx) or loaded next to it (envoy). With --watch, run on the load
+/// balancer's machine, keeps a file up to date and runs a command after each change.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla lb export haproxy > haproxy.cfg
   flotilla lb export nginx --servers-only --file /etc/nginx/flotilla.conf --watch --exec 'nginx -t && nginx -s reload'
   flotilla lb export prometheus-sd --file nodes.json")]
 pub(crate) struct Args {
-    /// Program that the configuration is for
+    /// Configuration format
     format: ExportFormat,
     /// Export only this app; may be repeated
     #[arg(long = "app", value_name = "APP")]
@@ -49,7 +49,7 @@ pub(crate) struct Args {
     /// Keep running and write again after every change
     #[arg(short, long)]
     watch: bool,
-    /// Command for sh -c to run after the file was written
+    /// Command to run with sh -c after the file is written
     #[arg(long, value_name = "COMMAND", requires = "file")]
     exec: Option<String>,
 }
@@ -60,7 +60,7 @@ enum ExportFormat {
     Haproxy,
     /// nginx.conf, with the stream module
     Nginx,
-    /// A bootstrap, or load assignments for a path_config_source
+    /// A bootstrap config, or load assignments for a path_config_source
     Envoy,
     /// Services, their endpoints and their states
     Json,
@@ -133,12 +133,12 @@ async fn export(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
 async fn write_export(args: &Args, globals: &GlobalArgs, text: &str) -> Result<(), Failure> {
     let Some(file) = &args.file else { return globals.output.print(text) };
     write_atomically(file, text)
-        .map_err(|err| Failure::new(Exit::Failed, format!("write {}: {err}", file.display())))?;
+        .map_err(|err| Failure::new(Exit::Failed, format!("failed to write {}: {err}", file.display())))?;
     globals.output.note(format!("wrote {}", file.display()));
     if let Some(command) = &args.exec {
         let status = Command::new("sh").arg("-c").arg(command).status().await?;
         if !status.success() {
-            let failure = format!("`{command}` ended with {status}");
+            let failure = format!("`{command}` failed with {status}");
             if !args.watch {
                 return Err(Failure::new(Exit::Failed, failure));
             }
@@ -148,7 +148,7 @@ async fn write_export(args: &Args, globals: &GlobalArgs, text: &str) -> Result<(
     Ok(())
 }
 
-/// Replaces the file in one step, so that nobody reads half of it.
+/// Replaces the file atomically, so that readers never see a partial file.
 fn write_atomically(file: &Path, text: &str) -> std::io::Result<()> {
     let mut temporary = file.as_os_str().to_owned();
     temporary.push(".new");

@@ -1,16 +1,16 @@
-//! The `flotilla` command: lets people manage a fleet, and starts nodes.
+//! The `flotilla` command, which manages a fleet and runs nodes.
 //!
-//! Each verb has a file of its own: `app apply` is `app/apply.rs`. A verb asks a node over gRPC and renders the answer
-//! with pure functions over protobuf messages. The nodes decide what a fleet does, never this command. Only `node.rs`,
-//! `proxy.rs` and `dev.rs` know the crate that nodes are made of.
+//! Each subcommand has its own file: `app apply` is in `app/apply.rs`. A subcommand calls a node over gRPC and renders
+//! the response with pure functions of the protobuf messages. All decisions about the fleet are made by the nodes,
+//! never by this program. Only the `node`, `proxy` and `dev` commands use the `flotilla-node` crate.
 
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "printing is what a command line does")]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a CLI prints to stdout and stderr")]
 
 #[cfg(test)]
 #[macro_use(test)]
 extern crate flotilla_panics as tokio;
 
-// From what was typed to a node.
+// Input: argument parsing, spec files and the gRPC client.
 mod args;
 mod client;
 mod complete;
@@ -46,7 +46,7 @@ mod team;
 mod top;
 mod version;
 
-// From an answer to the screen.
+// Output: rendering, errors and exit codes.
 mod codes;
 mod exit;
 mod follow;
@@ -71,26 +71,30 @@ use crate::{
 
 pub use node::{Extensions, proxy as data_plane};
 
-/// The whole program with code of its owner: layers, signers and balance strategies that specs can name on nodes that run it.
+/// Runs the program with custom extensions: layers, signers and balancing strategies that specs can refer to on nodes
+/// that run this binary.
 pub fn main_with(extensions: Extensions) -> ExitCode {
     node::extend(extensions);
     main()
 }
 
-/// The whole program: reads the command line, runs the verb, reports how it ended.
+/// Runs the program: parses the command line, runs the subcommand, and returns its exit code.
 pub fn main() -> ExitCode {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => {
-            // clap's message may quote only a part of an argument, too little to recognise a private key in it. So the
-            // arguments themselves are searched for one.
+            // clap's message may quote only part of an argument, too little to detect a private key in it, so search
+            // the arguments themselves.
             let has_key =
                 std::env::args_os().any(|text| matches!(mask(&text.to_string_lossy()), Cow::Owned(_)));
             if has_key {
                 let message = error.render().to_string();
-                eprintln!("{}\na private key is in there: name the file that it is in", mask(&message));
+                eprintln!(
+                    "{}\nan argument contains a private key: pass the path of the key file instead",
+                    mask(&message)
+                );
             } else {
-                // Prints help and usage errors alike. A reader that went away is no failure.
+                // Prints help text as well as usage errors. A broken pipe is ignored.
                 drop(error.print());
             }
             return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(Exit::Usage as u8));
@@ -115,24 +119,25 @@ fn run(command: CliCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
             CliCommand::App(app::AppCommand::Get(_)) | CliCommand::Node(node::NodeCommand::Diff(_))
         )
     {
-        return Err(
-            Failure::usage("only `app get` and `node diff` answer in YAML and TOML").help("write `-o json`")
-        );
+        return Err(Failure::usage("only `app get` and `node diff` support YAML and TOML output")
+            .help("use `-o json`"));
     }
     if globals.output_arg == OutputArg::Short && !matches!(command, CliCommand::Check(_)) {
-        return Err(Failure::usage("only `check` answers in short").help("write `-o table`"));
+        return Err(Failure::usage("only `check` supports `-o short`").help("use `-o table`"));
     }
     if let Some(file) = &globals.output_file
         && !matches!(command, CliCommand::Debug(_))
     {
-        let message = format!("`{}` is no format of output", file.display());
+        let message = format!("`{}` is not an output format", file.display());
         return Err(
-            Failure::usage(message).help("write one of table, wide and json, and `> FILE` after the command")
+            Failure::usage(message).help("use table, wide or json, and redirect the output with `> FILE`")
         );
     }
     if globals.has_regions() && !supports_multiple_regions(&command) {
-        return Err(Failure::usage("--context names several clusters, and this is for one")
-            .help("`app apply`, `app list`, `node list`, `cluster status` and `top` take several"));
+        return Err(Failure::usage("--context names several clusters, but this command supports only one")
+            .help(
+                "`app apply`, `app list`, `node list`, `cluster status` and `top` support several clusters",
+            ));
     }
     if let Some(name) = &globals.unknown_context
         && !matches!(command, CliCommand::Context(_))
@@ -174,7 +179,7 @@ fn run(command: CliCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
     }
 }
 
-/// Whether a verb can be about several clusters at once.
+/// Whether a subcommand can run against several clusters at once.
 fn supports_multiple_regions(command: &CliCommand) -> bool {
     matches!(
         command,

@@ -1,4 +1,5 @@
-//! `flotilla logs`: shows requests and sessions of all nodes in order of time, and what happened to their app.
+//! `flotilla logs`: shows the requests and sessions of all nodes in chronological order, together with the events of
+//! their apps.
 
 use std::time::Duration;
 
@@ -17,25 +18,26 @@ use crate::{
     table::{self, number, or_dash, text},
 };
 
-/// Pause before a watch that broke is opened again.
+/// Delay before a broken log stream is reopened.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
-/// Show requests and sessions of all nodes, and what happened to their app meanwhile
+/// Show requests and sessions from all nodes, together with the events of their apps
 ///
-/// Every node keeps the last records of apps with a log, `output = "none"` included. Apps without one are recorded while -f runs.
+/// Every node keeps recent records for apps that have an access log, even with `output = "none"`. Other apps are
+/// recorded only while -f is running.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
-  flotilla logs web -f                        what comes, and the steps of rollouts
+  flotilla logs web -f                        new requests and rollout steps
   flotilla logs web --since 10m --status 5xx
   flotilla logs web -f --path /cart --slow 500ms
   flotilla logs -f --node n2 -o json | jq .request_id")]
 pub(crate) struct Args {
     /// Name of the app [default: all apps]
     app: Option<String>,
-    /// Keep running and show new records as they come
+    /// Keep running and show new records as they arrive
     #[arg(short, long)]
     follow: bool,
-    /// Show only records that are at most this old, such as 10m
+    /// Show only records newer than this, such as 10m
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     since: Option<Duration>,
     /// Show only records of this node
@@ -44,10 +46,10 @@ pub(crate) struct Args {
     /// Show only requests with this status, such as 404, 5xx or 400-499
     #[arg(long, value_name = "STATUS", value_parser = parse_status_range)]
     status: Option<(u32, u32)>,
-    /// Show only requests whose path begins like this
+    /// Show only requests whose path starts with this prefix
     #[arg(long, value_name = "PATH")]
     path: Option<String>,
-    /// Show only what took at least this long, such as 500ms
+    /// Show only requests and sessions that took at least this long, such as 500ms
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     slow: Option<Duration>,
 }
@@ -60,7 +62,7 @@ pub(crate) fn parse_status_range(input: &str) -> Result<(u32, u32), String> {
         (_, Some((min, max))) => status(min).zip(status(max)),
         (_, None) => status(input).map(|status| (status, status)),
     };
-    range.ok_or_else(|| "write a status such as 404, 5xx or 400-499".to_owned())
+    range.ok_or_else(|| "expected a status such as 404, 5xx or 400-499".to_owned())
 }
 
 impl Args {
@@ -86,7 +88,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     show(args.request(), globals).await
 }
 
-/// Shows the records that are asked for.
+/// Prints the records that match the request. When following, reconnects if the stream breaks.
 pub(crate) async fn show(mut request: WatchLogsRequest, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let mut client = globals.client();
     if request.follow {
@@ -101,7 +103,7 @@ pub(crate) async fn show(mut request: WatchLogsRequest, globals: &GlobalArgs) ->
                         Ok(Some(reply)) => reply,
                         end => break end,
                     };
-                    // Nodes of an older version do not know these filters.
+                    // Older nodes ignore these filters, so apply them here too.
                     reply.records.retain(|record| match record.kind() {
                         Kind::Event => !request.without_events,
                         Kind::Request | Kind::Session => {
@@ -117,7 +119,7 @@ pub(crate) async fn show(mut request: WatchLogsRequest, globals: &GlobalArgs) ->
                     Err(status) if !request.follow || crate::exit::is_final(&status) => {
                         return Err(status.into());
                     }
-                    // What was kept has been shown: another node goes on with what comes.
+                    // The stored records have been printed, so request only new ones after reconnecting.
                     Ok(_) | Err(_) => request.since_ms = Some(0),
                 }
             }
@@ -127,26 +129,24 @@ pub(crate) async fn show(mut request: WatchLogsRequest, globals: &GlobalArgs) ->
         sleep(RECONNECT_DELAY).await;
     }
     if !has_requests {
-        globals
-            .output
-            .note("no requests are kept that fit: apps without `[app.log]` are recorded only while -f runs");
+        globals.output.note(
+            "no matching requests found: apps without `[app.log]` are recorded only while -f is running",
+        );
     }
     Ok(Exit::Done)
 }
 
 fn print_batch(reply: &LogsReply, log_table: &mut LogTable, globals: &GlobalArgs) -> Result<(), Failure> {
     for node in &reply.silent {
-        globals.output.note(format!("nothing from {node}"));
+        globals.output.note(format!("no data from {node}"));
     }
     if reply.lost > 0 {
         let lost = usize::try_from(reply.lost).unwrap_or(usize::MAX);
-        globals
-            .output
-            .note(format!("{} lost: there were too many for this connection", plural(lost, "record")));
+        globals.output.note(format!("{} dropped: this connection could not keep up", plural(lost, "record")));
     }
     if reply.passed_over > 0 {
         let skipped = usize::try_from(reply.passed_over).unwrap_or(usize::MAX);
-        globals.output.note(format!("{} more passed by; --max-rps shows more", plural(skipped, "request")));
+        globals.output.note(format!("{} not shown; raise --max-rps to see more", plural(skipped, "request")));
     }
     let rendered = match globals.output.format {
         Format::Json => {
@@ -157,7 +157,7 @@ fn print_batch(reply: &LogsReply, log_table: &mut LogTable, globals: &GlobalArgs
     globals.output.print(&rendered)
 }
 
-/// A record with the names that lines of access logs have.
+/// Converts a record to JSON, with the same field names as the access log.
 pub(crate) fn json(record: &LogRecord) -> Value {
     let time = rfc3339(record.time_us / 1000);
     if record.kind() == Kind::Event {
@@ -203,12 +203,12 @@ pub(crate) fn json(record: &LogRecord) -> Value {
     object
 }
 
-/// Renders one table that comes in parts.
+/// Renders batches of log records as one continuous table.
 struct LogTable {
     output: Output,
-    /// Whether the names of the columns are still to come, with the first part.
+    /// Whether the header row still has to be printed, with the first batch.
     needs_headers: bool,
-    /// Widths of the columns with names so far, in characters: node, app, client.
+    /// Lengths of the longest node name, app name and client address so far, in bytes.
     widths: [usize; 3],
 }
 
@@ -250,7 +250,8 @@ impl LogTable {
     }
 }
 
-/// What happened, in words. Control characters, which a client may have sent, do not reach the terminal.
+/// Describes a record for the `WHAT` column. Control characters, which a client may have sent, are replaced so that
+/// they do not reach the terminal.
 fn describe_record(record: &LogRecord) -> String {
     let LogRecord { method, host, path, target, end, message, port, .. } = record;
     let subject = match record.kind() {

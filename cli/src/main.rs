@@ -1,5 +1,5 @@
-//! The `flotilla` program. Everything it does is in the library, so that tests of other crates can
-//! build the same program as a binary of their own.
+//! The `flotilla` binary. All logic is in the library, so that tests in other crates can build the same program as
+//! their own binary.
 
 fn main() -> std::process::ExitCode {
     flotilla_cli::main()

@@ -9,12 +9,12 @@ use crate::{
     exit::{Exit, Failure},
 };
 
-/// Write the manual pages, one for each command, into a directory
+/// Write a man page for each command to a directory
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla man /usr/local/share/man/man1       then `man flotilla-app-apply`")]
 pub(crate) struct Args {
-    /// Directory that the pages are written to; it is made if it does not exist
+    /// Output directory; created if it does not exist
     #[arg(value_name = "DIR")]
     directory: PathBuf,
 }
@@ -23,8 +23,8 @@ pub(crate) fn run(args: &Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let result = fs::create_dir_all(&args.directory)
         .and_then(|()| clap_mangen::generate_to(Cli::command(), &args.directory));
     result.map_err(|err| {
-        Failure::new(Exit::Failed, format!("cannot write into {}: {err}", args.directory.display()))
+        Failure::new(Exit::Failed, format!("failed to write to {}: {err}", args.directory.display()))
     })?;
-    globals.output.note(format!("✓ the manual is in {}", args.directory.display()));
+    globals.output.note(format!("✓ wrote the man pages to {}", args.directory.display()));
     Ok(Exit::Done)
 }

@@ -1,4 +1,4 @@
-//! `flotilla node …`: runs a node, lists those that run, and takes them in and out.
+//! `flotilla node …`: runs, lists, drains and removes nodes.
 
 mod check;
 mod cordon;
@@ -32,9 +32,9 @@ use crate::{
     exit::{Exit, Failure},
 };
 
-/// Bytes that a node wants free on its disk unless its file says otherwise.
+/// Minimum free disk space for a node, in bytes, unless its config file sets another value.
 const FREE_BYTES_MIN: u64 = 64 << 20;
-/// How long a member may take to answer a connection.
+/// Timeout for the test connection to a cluster member.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Subcommand)]
@@ -49,24 +49,24 @@ pub(crate) enum NodeCommand {
     Remove(remove::Args),
     Upgrade(upgrade::Args),
     Diff(diff::Args),
-    /// Pass signals on to a node that has another process by now
+    /// Forward signals to the process that replaced this one in a hot restart
     #[command(hide = true)]
     Keep,
 }
 
 /// Run a node until SIGTERM or SIGINT
 ///
-/// Settings come from the file; a flag or its environment variable overrules the file.
+/// Settings are read from the config file; a flag or its environment variable overrides the file.
 #[derive(Debug, Default, clap::Args)]
 #[command(after_help = "Examples:
   flotilla node run -f /etc/flotilla/node.toml
   flotilla node run --name n1 --data-dir ./n1 --cluster-listen 127.0.0.1:7400
   flotilla node run -f node.toml --join 10.0.0.1,10.0.0.2")]
 pub(crate) struct RunArgs {
-    /// Settings of the node (TOML)
+    /// Node config file (TOML)
     #[arg(short, long, env = "FLOTILLA_NODE_FILE")]
     file: Option<PathBuf>,
-    /// Name in the cluster [default: the host's]
+    /// Name of the node in the cluster [default: the host name]
     #[arg(long, env = "FLOTILLA_NODE_NAME")]
     name: Option<String>,
     #[arg(long, env = "FLOTILLA_REGION")]
@@ -74,39 +74,39 @@ pub(crate) struct RunArgs {
     /// Failure domain inside the region
     #[arg(long, env = "FLOTILLA_ZONE")]
     zone: Option<String>,
-    /// Label of the node, which `placement.require` can ask for; may be repeated
+    /// Node label, which `placement.require` can match; may be repeated
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
     labels: Vec<(String, String)>,
-    /// Where the node keeps what the cluster agreed on [default: /var/lib/flotilla]
+    /// Directory for the node's Raft log and state [default: /var/lib/flotilla]
     #[arg(long, env = "FLOTILLA_DATA_DIR", value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Where peers and the CLI connect [default: :7400]
+    /// Listen address for peers and the CLI [default: :7400]
     #[arg(long, env = "FLOTILLA_CLUSTER_LISTEN", value_name = "HOST:PORT")]
     cluster_listen: Option<String>,
-    /// How peers reach this node, when it listens on every address
+    /// Address advertised to peers when the node listens on all addresses
     #[arg(long, env = "FLOTILLA_CLUSTER_ADVERTISE", value_name = "HOST:PORT")]
     cluster_advertise: Option<String>,
-    /// Health and metrics over HTTP [default: 127.0.0.1:7401]
+    /// Listen address for health checks and metrics over HTTP [default: 127.0.0.1:7401]
     #[arg(long, env = "FLOTILLA_ADMIN_LISTEN", value_name = "HOST:PORT")]
     admin_listen: Option<String>,
-    /// Where apps that listen on every address listen on this node
+    /// Address to bind on this node for apps that listen on all addresses
     #[arg(long, env = "FLOTILLA_TRAFFIC_ADDRESS", value_name = "IP")]
     traffic_address: Option<IpAddr>,
     /// Members of the cluster to join, comma-separated
     #[arg(long, env = "FLOTILLA_JOIN", value_name = "ADDR", value_delimiter = ',')]
     join: Vec<String>,
-    /// Ports for apps that ask for port 0 [default: 20000-29999]
+    /// Port range for apps that listen on port 0 [default: 20000-29999]
     #[arg(long, env = "FLOTILLA_PORT_POOL", value_name = "FROM-TO")]
     port_pool: Option<String>,
-    /// Traffic threads; 0 = one per core
+    /// Number of worker threads; 0 = one per core
     #[arg(long, env = "FLOTILLA_WORKERS", value_name = "N")]
     workers: Option<usize>,
-    /// What is logged: info, or flotilla_node=debug,info
+    /// Log filter, such as info or flotilla_node=debug,info
     #[arg(long, env = "FLOTILLA_LOG", value_name = "FILTER")]
     log_level: Option<String>,
     #[arg(long, env = "FLOTILLA_LOG_FORMAT", value_enum, value_name = "FORMAT")]
     log_format: Option<LogFormatArg>,
-    /// Started by a running node, to take over from it
+    /// Take over from the running node that started this process (hot restart)
     #[arg(long, hide = true)]
     take_over: bool,
 }
@@ -139,7 +139,7 @@ pub(crate) fn run(command: NodeCommand, globals: &GlobalArgs) -> Result<Exit, Fa
     }
 }
 
-/// Checks this machine before a node runs on it: `flotilla check --pre`.
+/// Runs the preflight checks of `flotilla check --pre` on this machine.
 pub(crate) fn run_preflight(args: &crate::check::Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let mut sections = Vec::new();
     let mut file = ConfigFile::default();
@@ -169,16 +169,16 @@ pub(crate) fn run_preflight(args: &crate::check::Args, globals: &GlobalArgs) -> 
         })
         .collect();
     if checks.is_empty() {
-        checks.push(Check::pass("open files, disk and kernel settings will do"));
+        checks.push(Check::pass("open file limit, disk space and kernel settings are sufficient"));
     }
     sections.push(Section { name: "this machine".to_owned(), checks });
     print_report(&sections, globals)
 }
 
-/// Whether a member of the cluster can be reached from here.
+/// Checks that a TCP connection to a cluster member succeeds from this machine.
 fn check_reachable(member: &str) -> Check {
     let connected = member.to_socket_addrs().and_then(|addresses| {
-        let mut last = Err(io::Error::other("it has no address"));
+        let mut last = Err(io::Error::other("the host name resolved to no address"));
         for address in addresses {
             last = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT);
             if last.is_ok() {
@@ -188,16 +188,16 @@ fn check_reachable(member: &str) -> Check {
         last
     });
     match connected {
-        Ok(_) => Check::pass(format!("{member} is reached")),
+        Ok(_) => Check::pass(format!("{member} is reachable")),
         Err(error) => Check::problem(
             "W0731",
-            format!("{member} is not reached: {error}"),
+            format!("{member} is unreachable: {error}"),
             "open port 7400 between nodes",
         ),
     }
 }
 
-/// Blocks until the node was told to stop. The node makes its own runtimes.
+/// Runs a node, and blocks until it shuts down. The node creates its own runtimes.
 fn run_node(args: RunArgs) -> Result<Exit, Failure> {
     let invalid = |err: anyhow::Error| {
         Failure::usage(format!("{err:#}")).help("`flotilla node run --help` lists the settings")
@@ -212,7 +212,7 @@ fn run_node(args: RunArgs) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
-/// Flags and environment over the file.
+/// Overrides the settings of the config file with flags and environment variables.
 fn merge(mut file: ConfigFile, args: RunArgs) -> ConfigFile {
     fn set<T>(field: &mut Option<T>, flag: Option<T>) {
         if flag.is_some() {
@@ -247,7 +247,7 @@ fn merge(mut file: ConfigFile, args: RunArgs) -> ConfigFile {
 fn parse_label(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-        _ => Err("KEY=VALUE is expected".to_owned()),
+        _ => Err("expected KEY=VALUE".to_owned()),
     }
 }
 
@@ -279,6 +279,6 @@ mod tests {
         );
         assert_eq!(merged.admin.listen.as_deref(), Some("127.0.0.1:9"));
         assert_eq!(merged.join.addresses, ["10.0.0.1:7400"]);
-        assert_eq!(parse_label("novalue"), Err("KEY=VALUE is expected".to_owned()));
+        assert_eq!(parse_label("novalue"), Err("expected KEY=VALUE".to_owned()));
     }
 }

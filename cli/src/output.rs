@@ -1,8 +1,8 @@
-//! Where output goes and how it looks, decided once per stream.
+//! Writes to stdout and stderr, and chooses the style of each stream once.
 //!
-//! Data goes to stdout; progress, hints and errors go to stderr. A stream is coloured or animated only when *that
-//! stream* is a terminal, so `flotilla app list 2>log | less` does the right thing on both ends. The verbs decide what
-//! is written.
+//! Data goes to stdout; progress, hints and errors go to stderr. A stream is coloured or animated only if *that stream*
+//! is a terminal, so `flotilla app list 2>log | less` works as expected for both. The subcommands decide what is
+//! written.
 
 use std::{
     env,
@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 use crate::exit::Failure;
 
-/// Version of the fields in every JSON document. Within one version fields are only added.
+/// The `apiVersion` of every JSON document. Within one version, fields are only ever added.
 const API_VERSION: &str = "flotilla/v1";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -57,7 +57,8 @@ pub(crate) enum OutputTarget {
     File(PathBuf),
 }
 
-/// Reads the value of `-o`. What has a `.` or a `/` in it, or is `-`, is a file; help and completion list the formats.
+/// Parses the value of `-o`. A value that contains `.` or `/`, or is `-`, is a file. Help and completion list only the
+/// formats.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OutputTargetParser;
 
@@ -82,7 +83,7 @@ impl TypedValueParser for OutputTargetParser {
     }
 }
 
-/// How text on one stream may look.
+/// The styling that is enabled for one output stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Style {
     pub(crate) color: bool,
@@ -93,9 +94,9 @@ pub(crate) struct Style {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Output {
     pub(crate) format: Format,
-    /// Whether progress and hints are left out. Data and errors remain.
+    /// Whether progress and hints are suppressed. Data and errors are still printed.
     pub(crate) quiet: bool,
-    /// Whether tables begin with the names of their columns.
+    /// Whether tables have a header row.
     pub(crate) headers: bool,
     pub(crate) stdout: Style,
     pub(crate) stderr: Style,
@@ -128,7 +129,7 @@ impl Output {
         }
     }
 
-    /// Prints one answer to stdout: a JSON document of `kind` with `-o json`, else text for people.
+    /// Prints a result to stdout: a JSON document of `kind` with `-o json`, otherwise human-readable text.
     pub(crate) fn emit(
         &self,
         kind: &str,
@@ -141,12 +142,12 @@ impl Output {
         }
     }
 
-    /// Prints a JSON document with `-o json`, and else nothing, because people have seen the text already.
+    /// Prints a JSON document with `-o json`, and nothing otherwise. For results whose text has already been printed.
     pub(crate) fn json(&self, kind: &str, json: impl FnOnce() -> Value) -> Result<(), Failure> {
         self.emit(kind, json, |_| String::new())
     }
 
-    /// Prints data to stdout. If the reader went away (`| head`), the verb ends silently and does not panic.
+    /// Prints data to stdout. On a broken pipe (`| head`), the command exits silently instead of panicking.
     pub(crate) fn print(&self, text: &str) -> Result<(), Failure> {
         let mut stdout = io::stdout().lock();
         stdout.write_all(text.as_bytes())?;
@@ -156,19 +157,19 @@ impl Output {
         Ok(stdout.flush()?)
     }
 
-    /// Prints progress or a hint to stderr, unless `--quiet` is given. The verb goes on even if nobody can read it.
+    /// Prints progress or a hint to stderr, unless `--quiet` is given. Write errors are ignored.
     pub(crate) fn note(&self, text: impl AsRef<str>) {
         if !self.quiet {
             to_stderr(text.as_ref());
         }
     }
 
-    /// Prints a problem to stderr, even with `--quiet`.
+    /// Prints a warning, error or prompt to stderr, even with `--quiet`.
     pub(crate) fn eprint(&self, text: &str) {
         to_stderr(text);
     }
 
-    /// Prints why the verb failed to stderr, with `-o json` as one line of JSON.
+    /// Prints the error of a command to stderr, as one line of JSON with `-o json`.
     pub(crate) fn error(&self, failure: &Failure) {
         match self.format {
             Format::Json => to_stderr(&json_line("Error", failure.json())),
@@ -200,14 +201,14 @@ impl Style {
         self.sgr("33", text)
     }
 
-    /// Colours `text` with a control sequence (ECMA-48 §8.3.117, Select Graphic Rendition) if the stream has colour.
+    /// Wraps `text` in an SGR escape sequence (ECMA-48 §8.3.117, Select Graphic Rendition) if colour is enabled.
     fn sgr(self, code: &str, text: &str) -> String {
         if self.color && !text.is_empty() { format!("\x1b[{code}m{text}\x1b[0m") } else { text.to_owned() }
     }
 }
 
-/// Decides how text on a stream may look. `NO_COLOR` (no-color.org) and `TERM=dumb` take colour from a terminal;
-/// `--color` overrules both. A stream that is not a terminal is never animated.
+/// Chooses the style of a stream. `NO_COLOR` (no-color.org) and `TERM=dumb` disable colour on a terminal; `--color`
+/// overrides both. A stream that is not a terminal is never animated.
 fn choose_style(choice: ColorChoice, terminal: bool, no_color: bool, dumb: bool) -> Style {
     let color = match choice {
         ColorChoice::Always => true,
@@ -217,15 +218,15 @@ fn choose_style(choice: ColorChoice, terminal: bool, no_color: bool, dumb: bool)
     Style { color, animate: terminal && !dumb }
 }
 
-/// An indented JSON document for a file or a program: `apiVersion` and `kind`, then the fields of `body`. A `body` that
-/// is not an object becomes the field `items`.
+/// Returns a pretty-printed JSON document with `apiVersion`, `kind` and the fields of `body`. A `body` that is not an
+/// object becomes the field `items`.
 pub(crate) fn document(kind: &str, body: Value) -> String {
     let mut text = serde_json::to_string_pretty(&envelope(kind, body)).expect("a Value has string keys");
     text.push('\n');
     text
 }
 
-/// A JSON document as [`document`] makes it, but on one line, for streams of documents.
+/// Returns the same JSON document as [`document`], but on one line, for streams of documents.
 pub(crate) fn json_line(kind: &str, body: Value) -> String {
     envelope(kind, body).to_string()
 }
@@ -233,13 +234,13 @@ pub(crate) fn json_line(kind: &str, body: Value) -> String {
 fn envelope(kind: &str, body: Value) -> Value {
     let mut object = json!({ "apiVersion": API_VERSION, "kind": kind });
     match body {
-        Value::Object(fields) => object.as_object_mut().expect("made as an object").extend(fields),
+        Value::Object(fields) => object.as_object_mut().expect("the envelope is an object").extend(fields),
         items => object["items"] = items,
     }
     object
 }
 
-/// Writes `text` to stderr with private keys masked, because it may repeat an argument or an answer that has one in it.
+/// Writes `text` to stderr with private keys masked, because it may quote an argument or a response that contains one.
 fn to_stderr(text: &str) {
     let text = flotilla_spec::mask(text);
     let mut stderr = io::stderr().lock();

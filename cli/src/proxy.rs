@@ -1,4 +1,4 @@
-//! `flotilla proxy`: runs the data plane alone, in the foreground, without a cluster.
+//! `flotilla proxy`: runs a standalone data plane in the foreground, without a cluster.
 
 use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf, time::Duration};
 
@@ -15,15 +15,15 @@ use crate::{
     spec_file::SpecFiles,
 };
 
-/// How often to check whether a file was changed, added or taken away.
+/// How often the spec files are checked for changes, additions and removals.
 const FILE_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long sessions may go on after SIGTERM or SIGINT.
+/// How long open sessions may continue after SIGTERM or SIGINT.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Run the data plane alone until SIGTERM or SIGINT
+/// Run a standalone proxy, without a cluster, until SIGTERM or SIGINT
 ///
-/// The proxy serves the apps in spec files, or the listeners that flags describe, one after the other. It applies the
-/// files again when one changes, and on SIGHUP; a file with a mistake changes nothing.
+/// The proxy serves either the apps in spec files or the listeners given as flags. It reloads the files when one
+/// changes, and on SIGHUP. If a file is invalid, the running configuration is kept.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla proxy --listen http:127.0.0.1:8080 --to 127.0.0.1:3000 --to 127.0.0.1:3001
@@ -32,7 +32,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
   flotilla proxy -f web.toml --workers 2
   flotilla proxy -f apps/ -f mail.yaml")]
 pub(crate) struct Args {
-    /// Specs of the apps to serve, instead of --listen: a file, a folder, or - for stdin; may be repeated
+    /// Specs of the apps to serve, instead of --listen: a file, a directory, or - for stdin; may be repeated
     #[arg(
         short,
         long,
@@ -46,24 +46,24 @@ pub(crate) struct Args {
     /// Directory of the certificates that specs refer to by name, as NAME.pem and NAME.key
     #[arg(long, value_name = "DIR", default_value = "certificates")]
     certificates: PathBuf,
-    /// Directory of the access logs that specs name, as in `output = "file:web.log"`
+    /// Directory for the access log files of apps, as in `output = "file:web.log"`
     #[arg(long, value_name = "DIR", default_value = "logs")]
     logs: PathBuf,
-    /// Number of traffic threads; 0 = one per core
+    /// Number of worker threads; 0 = one per core
     #[arg(long, value_name = "N", default_value_t = 0)]
     workers: usize,
-    /// Most connections at once over all listeners; 0 = no limit
+    /// Maximum number of concurrent connections across all listeners; 0 = no limit
     #[arg(long, value_name = "N", default_value_t = ProxyConfig::default().max_connections)]
     max_connections: usize,
-    /// Most connections at once from one client address; 0 = no limit [default: 1024, once half of --max-connections
-    /// are open]
+    /// Maximum number of concurrent connections per client address; 0 = no limit [default: 1024, once half of
+    /// --max-connections are open]
     #[arg(long, value_name = "N")]
     max_connections_per_source: Option<usize>,
-    /// Memory budget in bytes; new connections are turned away from 95 % of it on; 0 = no limit [default: what the
-    /// machine and the control groups allow]
+    /// Memory budget in bytes; new connections are rejected once 95% of it is used; 0 = no limit [default: the memory
+    /// limit of the machine or cgroup]
     #[arg(long, value_name = "BYTES")]
     memory_budget: Option<u64>,
-    /// Log filter, such as info or flotilla_proxy=debug,info [default: as -v and --quiet have it]
+    /// Log filter, such as info or flotilla_proxy=debug,info [default: set by -v and --quiet]
     #[arg(long, env = "FLOTILLA_LOG", value_name = "FILTER", value_parser = flotilla_node::log_filter)]
     log_level: Option<String>,
     /// Zone of this proxy, for apps with `balance.zone_aware`
@@ -71,8 +71,8 @@ pub(crate) struct Args {
     zone: Option<String>,
 }
 
-/// The listeners that flags describe. Each `--listen` begins one, and every `--to`, `--cert` and `--key` up to the next
-/// `--listen` belongs to it.
+/// The listeners given as flags. Each `--listen` starts a listener, and every `--to`, `--cert` and `--key` up to the
+/// next `--listen` belongs to it.
 #[derive(Debug, Default)]
 struct Listeners(Vec<Listener>);
 
@@ -89,10 +89,10 @@ struct Listener {
 enum Scheme {
     Tcp,
     Http,
-    /// Plain HTTP, which also takes clients that begin with HTTP/2: the same as `Http`.
+    /// Cleartext HTTP/2 with prior knowledge. Equivalent to `Http`, which accepts such clients too.
     H2c,
     Https,
-    /// TCP inside TLS.
+    /// TCP with TLS termination.
     Tls,
 }
 
@@ -106,7 +106,7 @@ impl Scheme {
     ];
 
     fn name(self) -> &'static str {
-        Self::ALL.iter().find(|(_, scheme)| *scheme == self).expect("all of them are in there").0
+        Self::ALL.iter().find(|(_, scheme)| *scheme == self).expect("ALL lists every scheme").0
     }
 
     fn protocol(self) -> &'static str {
@@ -136,7 +136,7 @@ async fn serve(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let mut hangup = signal(SignalKind::hangup())?;
     let mut poll = tokio::time::interval(FILE_POLL_INTERVAL);
     let mut files = SpecFiles::new(args.file.clone());
-    // Taken before the files are read, so that a change meanwhile is seen at the next check.
+    // Take the stamps before reading the files, so that the next poll detects a change made in between.
     let mut last_stamps = files.stamps();
     let Specs { apps, modules, .. } = match args.file.is_empty() {
         false => files.read_all(&globals.output)?,
@@ -168,10 +168,10 @@ async fn serve(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
         last_stamps = stamps;
         let Specs { apps, modules, .. } = match files.read_all(&globals.output) {
             Ok(specs) => specs,
-            // `read` has already printed the mistakes in the files themselves.
+            // `read_all` has already printed the errors in the specs.
             Err(failure) => {
-                let error = if failure.is_silent() { "there are mistakes in them" } else { &failure.message };
-                error!(error, "files not applied: what served before goes on");
+                let error = if failure.is_silent() { "the specs are invalid" } else { &failure.message };
+                error!(error, "failed to reload the spec files; keeping the current configuration");
                 continue;
             }
         };
@@ -185,7 +185,9 @@ async fn serve(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
                 log_warnings(apps.iter().filter(|app| changes.changed.binary_search(&app.name).is_ok()));
                 applied = apps;
             }
-            Err(err) => error!(error = %err, "files not applied: what served before goes on"),
+            Err(err) => {
+                error!(error = %err, "failed to reload the spec files; keeping the current configuration")
+            }
         }
     }
     info!("stopping");
@@ -269,7 +271,9 @@ impl clap::Args for Listeners {
                     .value_name("PROTO:ADDR:PORT")
                     .action(ArgAction::Append)
                     .requires("to")
-                    .help("Where clients connect; PROTO is http, https, h2c, tcp, or tls for TCP inside TLS"),
+                    .help(
+                        "Listen address; PROTO is http, https, h2c, tcp, or tls for TCP with TLS termination",
+                    ),
             )
             .arg(
                 Arg::new("to")
@@ -277,7 +281,7 @@ impl clap::Args for Listeners {
                     .value_name("ADDR:PORT")
                     .action(ArgAction::Append)
                     .requires("listen")
-                    .help("A target of the listener before it; may be repeated"),
+                    .help("Target of the preceding listener; may be repeated"),
             )
             .arg(
                 Arg::new("cert")
@@ -285,7 +289,7 @@ impl clap::Args for Listeners {
                     .value_name("FILE")
                     .action(ArgAction::Append)
                     .requires_all(["listen", "key"])
-                    .help("PEM, with the chain behind it, for the https or tls listener before it; may be repeated"),
+                    .help("Certificate chain (PEM) for the preceding https or tls listener; may be repeated"),
             )
             .arg(
                 Arg::new("key")
@@ -293,14 +297,9 @@ impl clap::Args for Listeners {
                     .value_name("FILE")
                     .action(ArgAction::Append)
                     .requires_all(["listen", "cert"])
-                    .help("The private key of the certificate before it"),
+                    .help("Private key of the preceding certificate"),
             )
-            .arg(
-                Arg::new("and")
-                    .long("and")
-                    .action(ArgAction::Count)
-                    .help("Between one listener and the next"),
-            )
+            .arg(Arg::new("and").long("and").action(ArgAction::Count).help("Separator between two listeners"))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -337,11 +336,11 @@ impl FromArgMatches for Listeners {
                 return Err(invalid(format!("{listen_flag} has no --to")));
             }
             if certificates.len() != keys.len() {
-                return Err(invalid(format!("{listen_flag}: every --cert has its --key")));
+                return Err(invalid(format!("{listen_flag}: each --cert needs a matching --key")));
             }
             if scheme.uses_tls() == certificates.is_empty() {
                 let reason =
-                    if scheme.uses_tls() { "needs --cert and --key" } else { "has no use for --cert" };
+                    if scheme.uses_tls() { "needs --cert and --key" } else { "does not accept --cert" };
                 return Err(invalid(format!("{listen_flag} {reason}")));
             }
         }
@@ -396,8 +395,11 @@ mod tests {
             ("--listen http:127.0.0.1:80 --to a:1 --and --listen tcp:127.0.0.1:81", "has no --to"),
             ("--listen https:127.0.0.1:80 --to a:1", "needs --cert and --key"),
             ("--listen https:127.0.0.1:80 --to a:1 --cert a", "--key"),
-            ("--listen https:127.0.0.1:80 --to a:1 --cert a --cert b --key c", "every --cert has its --key"),
-            ("--listen http:127.0.0.1:80 --to a:1 --cert a --key b", "has no use for --cert"),
+            (
+                "--listen https:127.0.0.1:80 --to a:1 --cert a --cert b --key c",
+                "each --cert needs a matching --key",
+            ),
+            ("--listen http:127.0.0.1:80 --to a:1 --cert a --key b", "does not accept --cert"),
             ("--listen gopher:127.0.0.1:80 --to a:1", "not a protocol"),
             ("--listen http:80 --to a:1", "is not ADDR:PORT"),
             ("-f web.toml --listen http:127.0.0.1:80 --to a:1", "cannot be used with"),

@@ -1,6 +1,6 @@
 //! Generates the reference pages of the manual, and fails if one is out of date. `UPDATE=1` rewrites them.
 //!
-//! This file has the shared part and `docs/cli.md`, which comes from the tree of commands.
+//! This file has the shared helpers, and generates `docs/cli.md` from the clap command tree.
 
 use std::{
     fmt::Write as _,
@@ -16,7 +16,7 @@ mod errors;
 mod fields;
 mod logs;
 
-/// The line of a page below which it is generated. The text above it is written by hand.
+/// The line that separates the static text of a page (above) from the generated text (below).
 const MARKER: &str =
     "<!-- Generated below this line: UPDATE=1 cargo test --workspace --lib -- the_page_of -->\n";
 
@@ -114,18 +114,18 @@ fn write_argument_table(arguments: &[&Arg], text: &mut String) {
     text.push('\n');
 }
 
-/// An argument as people type it: `-f, --file <FILE>`.
+/// Formats an argument as it is written on the command line: `-f, --file <FILE>`.
 fn argument_syntax(argument: &Arg) -> String {
     let short = argument.get_short().map(|short| format!("-{short}"));
     let long = argument.get_long().map(|long| format!("--{long}"));
     let flags: Vec<String> = short.into_iter().chain(long).collect();
-    // What clap prints of one argument begins with its long flag, or its short one.
+    // clap displays an argument as its long or short flag followed by the value. Take only the value.
     let rendered = argument.to_string();
     let value = rendered.find(['<', '[', ' ', '=']).map_or("", |at| &rendered[at..]);
     format!("{}{value}", flags.join(", "))
 }
 
-/// What `--help` adds to the text of an argument.
+/// Returns the notes that `--help` appends to an argument: possible values, default and environment variable.
 fn notes(argument: &Arg) -> Vec<String> {
     let mut notes = Vec::new();
     if !argument.get_action().takes_values() {
@@ -151,12 +151,13 @@ fn notes(argument: &Arg) -> Vec<String> {
     notes
 }
 
-/// Text in one cell of a table.
+/// Formats text for a Markdown table cell: collapses whitespace and escapes `|`.
 fn cell(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ").replace('|', "\\|")
 }
 
-/// Examples become commands with comments, so that they can be copied; what follows them stays as it is.
+/// Writes a command's `write_after_help` text as code blocks. Descriptions of examples become shell comments, so that the
+/// examples can be copied; other sections are unchanged.
 fn write_after_help(after: &str, text: &mut String) {
     for part in after.split("\n\n") {
         let (title, lines) = part.split_once('\n').unwrap_or(("", part));

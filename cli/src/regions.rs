@@ -1,5 +1,5 @@
-//! Several clusters in one command: `--context all`, or `--context fra,ams`. Each region is a cluster of its own, and one
-//! that cannot be reached does not hide the others.
+//! Runs one command against several clusters: `--context all`, or `--context fra,ams`. Each region is a separate
+//! cluster, and an unreachable region does not prevent output from the others.
 
 use std::slice;
 
@@ -14,29 +14,29 @@ use crate::{
     watch::{CommandOutput, watch},
 };
 
-/// One of the clusters that a command is for.
+/// One of the clusters that a command runs against.
 #[derive(Debug)]
 pub(crate) struct Region {
-    /// Name of its context; empty when the command is for one cluster.
+    /// Name of the region's context; empty if the command runs against a single cluster.
     pub(crate) name: String,
     pub(crate) globals: GlobalArgs,
 }
 
-/// What one region answers, in the parts that a table of several regions is made of.
+/// The output of one region, split up so that it can be merged into a multi-region table.
 pub(crate) struct RegionOutput {
-    /// Lines about the region as a whole, above the table; each ends with a line break, here and in `tail`.
+    /// Summary lines for the region, printed above the table. Each line ends with a newline, as in `footer`.
     pub(crate) header: String,
     pub(crate) columns: Vec<&'static str>,
     pub(crate) rows: Vec<Vec<TableCell>>,
     pub(crate) footer: String,
     pub(crate) json: Value,
-    /// How the command would end if it was about this region alone.
+    /// The exit code that the command would have for this region alone.
     pub(crate) exit: Exit,
 }
 
 type RegionResult<'a> = (&'a Region, Result<RegionOutput, Failure>);
 
-/// Asks all regions at the same time and shows them side by side. The first region with a problem decides the exit code.
+/// Queries all regions concurrently and prints their output together. The first region that fails determines the exit code.
 pub(crate) async fn show(
     globals: &GlobalArgs,
     kind: &'static str,
@@ -70,7 +70,7 @@ fn combined_exit(results: &[RegionResult<'_>]) -> Exit {
     exits.into_iter().find(|exit| *exit != Exit::Done).unwrap_or(Exit::Done)
 }
 
-/// One table of all regions, with their names in the first column.
+/// Renders one table for all regions, with the region name in the first column.
 fn render(results: &[RegionResult<'_>], output: &Output) -> String {
     let parts = || results.iter().filter_map(|(region, part)| Some((region, part.as_ref().ok()?)));
     let lines = |select: fn(&RegionOutput) -> &str| parts().map(|(_, part)| select(part)).collect::<String>();
@@ -91,7 +91,7 @@ fn render_failures(results: &[RegionResult<'_>], output: &Output) -> String {
     failed.map(line).collect()
 }
 
-/// The ordinary document of each region, with its name, or why there is none.
+/// Returns a JSON document that has each region's name with its usual output or its error.
 fn document(results: &[RegionResult<'_>]) -> Value {
     let region_json = |(region, part): &RegionResult<'_>| {
         let mut object = match part {
@@ -104,8 +104,8 @@ fn document(results: &[RegionResult<'_>]) -> Value {
     json!({ "regions": results.iter().map(region_json).collect::<Vec<_>>() })
 }
 
-/// Does something in one region after the other, and stops at the first where it does not succeed: the others stay as
-/// they are. `again` is the command that goes on.
+/// Runs `action` in one region after another, and stops at the first failure, leaving the remaining regions unchanged.
+/// `resume_command` is the command line that is suggested for resuming.
 pub(crate) async fn run_sequentially(
     globals: &GlobalArgs,
     resume_command: &str,
@@ -125,17 +125,20 @@ pub(crate) async fn run_sequentially(
             }
         };
         let (done, remaining) = (&regions[..index], &regions[index + 1..]);
-        let mut message =
-            format!("{} {} stopped this", globals.output.stderr.red("✗"), names(slice::from_ref(region)));
+        let mut message = format!(
+            "{} stopped at region {}",
+            globals.output.stderr.red("✗"),
+            names(slice::from_ref(region))
+        );
         if !done.is_empty() {
             message += &format!("; changed: {}", names(done));
         }
         if !remaining.is_empty() {
-            message += &format!("; as before: {}", names(remaining));
+            message += &format!("; unchanged: {}", names(remaining));
         }
         globals.output.eprint(&message);
         globals.output.eprint(&format!(
-            "  go on, when {} is well, with: flotilla --context {} {resume_command}",
+            "  once {} is healthy, resume with: flotilla --context {} {resume_command}",
             region.name,
             names(&regions[index..])
         ));

@@ -1,4 +1,4 @@
-//! `flotilla rollout …`: lists, follows and steers the rollouts of apps.
+//! `flotilla rollout …`: lists, watches and controls the rollouts of apps.
 
 mod control;
 mod list;

@@ -1,4 +1,5 @@
-//! `flotilla secret …`: keys and passwords in the fleet. They go in, and come out on nodes alone.
+//! `flotilla secret …`: manages keys and passwords stored in the fleet. Secrets are write-only for users; only nodes
+//! decrypt them.
 
 use std::io::Read as _;
 
@@ -14,14 +15,14 @@ use crate::{
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SecretCommand {
-    /// Add or replace a secret; apps that use it take the new one by themselves
+    /// Add or replace a secret; apps that use it pick up the new value automatically
     #[command(after_help = "Examples:
   flotilla secret put shop -f shop.pem
   htpasswd -nB ann | flotilla secret put users")]
     Put {
         /// Name of the secret; specs use it as secret:NAME
         name: String,
-        /// File with the secret, never the secret itself; - is the standard input
+        /// File that contains the secret (not the secret itself), or - for stdin
         #[arg(short, long, default_value = "-")]
         file: String,
     },
@@ -53,7 +54,7 @@ pub(crate) async fn run(command: SecretCommand, globals: &GlobalArgs) -> Result<
             globals.output.emit(
                 "SecretPut",
                 || json!({ "name": name }),
-                |style| format!("{} the fleet has it: specs name it as secret:{name}", style.green("✓")),
+                |style| format!("{} secret stored; refer to it in specs as secret:{name}", style.green("✓")),
             )?;
         }
         SecretCommand::List => {
@@ -68,7 +69,7 @@ pub(crate) async fn run(command: SecretCommand, globals: &GlobalArgs) -> Result<
             globals.output.emit(
                 "SecretRemoved",
                 || json!({ "name": name }),
-                |style| format!("{} secret {name} is gone", style.green("✓")),
+                |style| format!("{} removed secret {name}", style.green("✓")),
             )?;
         }
     }
@@ -81,5 +82,5 @@ pub(crate) fn read(file: &str) -> Result<Vec<u8>, Failure> {
         std::io::stdin().read_to_end(&mut content)?;
         return Ok(content);
     }
-    std::fs::read(file).map_err(|err| Failure::usage(format!("{file}: {err}")))
+    std::fs::read(file).map_err(|err| Failure::usage(format!("failed to read {file}: {err}")))
 }

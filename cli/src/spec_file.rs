@@ -1,6 +1,6 @@
-//! Reads specs from files, folders or stdin, and shows the mistakes in them.
+//! Reads specs from files, directories or stdin, and reports the errors in them.
 //!
-//! `flotilla-spec` knows what a spec means; this module finds the files and shows where their mistakes are.
+//! `flotilla-spec` parses and validates specs. This module finds the files and shows the location of each error.
 
 use std::{
     cell::RefCell,
@@ -25,57 +25,58 @@ use crate::{
 
 mod includes;
 
-/// Largest file that is read, in bytes. A region has at most 10,000 apps, so a larger file is something else.
+/// Maximum size of a spec file, in bytes. A region has at most 10,000 apps, so a larger file cannot be a spec file.
 const MAX_FILE_BYTES: u64 = 64 << 20;
-/// Most mistakes that are shown. More are only counted: nobody corrects more in one go.
+/// Maximum number of errors that are printed. Further errors are only counted.
 const MAX_SHOWN: usize = 100;
-/// Longest line, in bytes, that is drawn with the mistake in it. A longer one would be all there is on a screen.
+/// Maximum length, in bytes, of a line that is shown in a source snippet. A longer line would fill the screen.
 const MAX_SNIPPET_LINE_BYTES: usize = 500;
 
-/// A file that should have specs in it.
+/// A spec file that has been read but not parsed yet.
 #[derive(Debug)]
 struct Document {
     name: String,
     format: Format,
     text: String,
-    /// The mistake that the file is not text; `None` if it is.
+    /// The error from decoding the file as text; `None` if it was decoded.
     decode_error: Option<Diagnostic>,
 }
 
-/// A mistake and the file it is in.
+/// An error in a spec, with the file that contains it.
 struct SpecError<'a> {
     document: &'a Document,
     diagnostic: Diagnostic,
 }
 
-/// The files, folders and `-` (stdin) that `-f` names. Stdin is kept, because it can be read only once.
+/// The files, directories and `-` (stdin) given with `-f`. Stdin is cached, because it can be read only once.
 #[derive(Debug)]
 pub(crate) struct SpecFiles {
     inputs: Vec<String>,
     stdin: Option<Vec<u8>>,
-    /// Files that the specs named when they were last read.
+    /// The files that the specs referred to when they were last read.
     included: Vec<PathBuf>,
 }
 
-/// The state of a file, which differs once the file was changed: its inode, its length, and when it was written.
+/// A file's inode, length and modification time, for detecting changes.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct FileStamp {
     path: PathBuf,
     metadata: Option<(u64, u64, i64, i64)>,
 }
 
-/// Reads the apps of all files, of the `*.toml *.yaml *.yml *.json` in all folders, and of stdin (`-`), as one set.
-/// Mistakes are printed to stderr, and the failure that is returned then has nothing to add but exit code 2.
+/// Reads the apps from the given files, from the `*.toml *.yaml *.yml *.json` files in the given directories, and from
+/// stdin (`-`), as one set. Spec errors are printed to stderr, and the returned failure then has no message, only exit
+/// code 2.
 pub(crate) fn read(inputs: &[String], output: &Output) -> Result<Vec<AppSpec>, Failure> {
     read_all(inputs, output).map(|specs| specs.apps)
 }
 
-/// Reads the same as [`read`], and what the files say about the whole region.
+/// Like [`read`], but also returns the region-wide settings in the files.
 pub(crate) fn read_all(inputs: &[String], output: &Output) -> Result<Specs, Failure> {
     SpecFiles::new(inputs.to_vec()).read_all(output)
 }
 
-/// Prints the settings of these apps that are valid but insecure.
+/// Prints a warning for each setting of these apps that is valid but insecure.
 pub(crate) fn warn(apps: &[AppSpec], output: &Output) {
     for app in apps {
         for warning in flotilla_spec::warnings(app) {
@@ -89,7 +90,7 @@ impl SpecFiles {
         Self { inputs, stdin: None, included: Vec::new() }
     }
 
-    /// Reads the same as the function [`read_all`]. It can be called again after files have changed.
+    /// Like the function [`read_all`], but can be called again after the files have changed.
     pub(crate) fn read_all(&mut self, output: &Output) -> Result<Specs, Failure> {
         let documents = self.documents()?;
         self.parse(&documents).map_err(|errors| {
@@ -104,7 +105,7 @@ impl SpecFiles {
         })
     }
 
-    /// Reads the same as [`read_all`], and returns the mistakes, a line each, instead of printing them.
+    /// Like [`read_all`], but returns the spec errors in the failure's message, one per line, instead of printing them.
     pub(crate) fn read_all_quiet(&mut self) -> Result<Specs, Failure> {
         let documents = self.documents()?;
         self.parse(&documents).map_err(|errors| {
@@ -120,8 +121,8 @@ impl SpecFiles {
         parsed
     }
 
-    /// The state of every file there is now, those included that the specs name. The result differs once a file was changed,
-    /// added or taken away.
+    /// Returns a stamp for every current spec file and every file that the specs refer to. The result changes when a
+    /// file is modified, added or removed.
     pub(crate) fn stamps(&self) -> Vec<FileStamp> {
         let files = self.inputs.iter().filter(|input| *input != "-");
         let paths =
@@ -154,7 +155,7 @@ impl SpecFiles {
                 continue;
             }
             for path in expand_input(input)? {
-                // A file that is named twice, or as well as its folder, is read once.
+                // A file that is given twice, or together with its directory, is read only once.
                 if seen.insert(path.canonicalize().unwrap_or_else(|_| path.clone())) {
                     documents.push(open(&path)?);
                 }
@@ -164,8 +165,8 @@ impl SpecFiles {
     }
 }
 
-/// The file itself, or the specs of a folder in the order of their names. Hidden files are left out, and so are those
-/// that editors keep beside a file: `web.toml~`, `#web.toml#`, `web.toml.bak`.
+/// Returns the file itself, or the spec files of a directory sorted by name. Skips hidden files and editor backups such
+/// as `web.toml~`, `#web.toml#` and `web.toml.bak`.
 fn expand_input(input: &str) -> Result<Vec<PathBuf>, Failure> {
     let path = Path::new(input);
     if !path.is_dir() {
@@ -174,18 +175,18 @@ fn expand_input(input: &str) -> Result<Vec<PathBuf>, Failure> {
     let mut paths = fs::read_dir(path)
         .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<PathBuf>>>())
         .map_err(|error| read_error(input, &error))?;
-    // A link to nothing stays in the list and is reported later; without it its apps would silently be missing.
+    // Keep dangling symlinks so that they are reported later; otherwise their apps would silently be missing.
     let is_file = |path: &Path| fs::metadata(path).map_or(true, |metadata| metadata.is_file());
     paths.retain(|path| format_from_extension(path).is_some() && !is_hidden(path) && is_file(path));
     paths.sort();
     if paths.is_empty() {
-        return Err(Failure::usage(format!("there is no *.toml, *.yaml, *.yml or *.json in {input}"))
-            .help("folders in it are not looked into: name each with an -f of its own"));
+        return Err(Failure::usage(format!("no *.toml, *.yaml, *.yml or *.json files found in {input}"))
+            .help("subdirectories are not searched: pass each one with its own -f"));
     }
     Ok(paths)
 }
 
-/// Whether there are specs in `folder`.
+/// Whether the directory contains spec files.
 pub(crate) fn has_specs(dir: &Path) -> bool {
     expand_input(&dir.display().to_string()).is_ok()
 }
@@ -216,7 +217,7 @@ fn document(name: String, format: Option<Format>, bytes: &[u8]) -> Document {
 }
 
 fn read_error(name: &str, error: &io::Error) -> Failure {
-    Failure::usage(format!("read {name}: {error}"))
+    Failure::usage(format!("failed to read {name}: {error}"))
 }
 
 pub(crate) fn is_hidden(path: &Path) -> bool {
@@ -232,7 +233,7 @@ fn format_from_extension(path: &Path) -> Option<Format> {
     }
 }
 
-/// `beside`: gets the paths of the files that the specs name.
+/// Parses the documents as one set. The paths of the files that the specs refer to are appended to `included`.
 fn parse<'a>(
     documents: &'a [Document],
     included: &RefCell<Vec<PathBuf>>,
@@ -265,14 +266,14 @@ fn parse<'a>(
     Err(errors)
 }
 
-/// Renders mistakes: with the lines of the file for people at a terminal, and as one line each otherwise.
+/// Renders errors: with source snippets on a terminal, and as one line each otherwise.
 fn render(errors: &[SpecError<'_>], style: Style) -> String {
     let theme = if style.color { GraphicalTheme::unicode() } else { GraphicalTheme::unicode_nocolor() };
     let graphical = GraphicalReportHandler::new_themed(theme).with_links(false).with_width(110);
     let mut text = String::new();
     for error in errors.iter().take(MAX_SHOWN) {
         if (style.color || style.animate) && error.can_show_snippet() {
-            graphical.render_report(&mut text, error).expect("a String takes all text");
+            graphical.render_report(&mut text, error).expect("writing to a String cannot fail");
             text.push('\n');
         } else {
             text += &error.line();
@@ -282,13 +283,13 @@ fn render(errors: &[SpecError<'_>], style: Style) -> String {
     let shown =
         if count > MAX_SHOWN { format!(", of which the first {MAX_SHOWN} are shown") } else { String::new() };
     text + &format!(
-        "{count} mistake{}{shown}; `flotilla explain CODE` says more\n",
+        "{count} error{}{shown}; run `flotilla explain CODE` for details\n",
         if count == 1 { "" } else { "s" }
     )
 }
 
 impl SpecError<'_> {
-    /// The mistake as `FILE:LINE:COLUMN: …`, which editors and `grep` know.
+    /// Formats the error as `FILE:LINE:COLUMN: …`, which editors and other tools can parse.
     fn line(&self) -> String {
         let Diagnostic { code, message, help, line, column, span: _ } = &self.diagnostic;
         let help = help.as_ref().map(|help| format!("\n  help: {help}")).unwrap_or_default();
@@ -309,7 +310,7 @@ impl SpecError<'_> {
 }
 
 impl SpecError<'_> {
-    /// The line that the mistake begins in, and the position of that line in the text, in bytes.
+    /// Returns the byte offset and the text of the line on which the error starts.
     fn first_line(&self) -> Option<(usize, &str)> {
         let text = &self.document.text;
         let at = self.diagnostic.span.as_ref()?.start;
@@ -322,7 +323,7 @@ impl SpecError<'_> {
     }
 }
 
-/// What miette needs to draw the mistake.
+/// Lets miette render the error with a source snippet.
 impl miette::Diagnostic for SpecError<'_> {
     fn code<'b>(&'b self) -> Option<Box<dyn fmt::Display + 'b>> {
         Some(Box::new(self.diagnostic.code))
@@ -345,8 +346,7 @@ impl miette::Diagnostic for SpecError<'_> {
     }
 }
 
-/// Finds the lines around the mistake. miette would look for them from the beginning of the file, for each mistake
-/// anew.
+/// Finds the lines around the error. miette's own implementation would scan from the start of the file for every error.
 impl SourceCode for SpecError<'_> {
     fn read_span<'a>(
         &'a self,
@@ -416,7 +416,7 @@ mod tests {
    ╰────
   help: did you mean `balance`?
 
-1 mistake; `flotilla explain CODE` says more
+1 error; run `flotilla explain CODE` for details
 "
         );
     }
@@ -434,7 +434,7 @@ mod tests {
         assert_eq!(
             rendered(&[document("a.toml", MISSPELT)], Style::PLAIN),
             "a.toml:3:1: error[E0102]: unknown field `balanse`\n  help: did you mean `balance`?\n\
-             1 mistake; `flotilla explain CODE` says more\n"
+             1 error; run `flotilla explain CODE` for details\n"
         );
     }
 
@@ -478,7 +478,8 @@ mod tests {
             );
             assert!(output.contains("the first one is in apps-old.toml, line 398"), "{output}");
             let last = output.lines().last();
-            let count = "1000 mistakes, of which the first 100 are shown; `flotilla explain CODE` says more";
+            let count =
+                "1000 errors, of which the first 100 are shown; run `flotilla explain CODE` for details";
             assert_eq!(last, Some(count));
         }
     }
@@ -497,7 +498,7 @@ mod tests {
             .unwrap();
         fs::write(dir.path().join("b.json~"), "what an editor keeps").unwrap();
         let dir = dir.path().display().to_string();
-        // The folder, and a file of it once more.
+        // Pass the directory, and one of its files a second time.
         let mut files = SpecFiles::new(vec![dir.clone(), format!("{dir}/b.json")]);
         let before = files.stamps();
         assert_eq!(files.stamps(), before);

@@ -1,9 +1,9 @@
-//! `flotilla sync DIR`: keeps the apps of a fleet like a folder of specs, such as a checkout of a repository or a mounted
+//! `flotilla sync DIR`: syncs the apps of a fleet from a directory of specs, such as a repository checkout or a mounted
 //! ConfigMap.
 //!
-//! The folder is applied as a whole or not at all, once when this starts and again when it changes. In between people
-//! may do what they like: a rollback stays until the next change. Several syncs of equal folders do no harm, because
-//! specs that the fleet has already change nothing.
+//! The directory is applied atomically, at startup and after every change. Manual changes in between are not reverted:
+//! a rollback stays in effect until the directory changes again. Running several syncs of identical directories is
+//! harmless, because applying an unchanged spec does nothing.
 
 use std::{collections::BTreeSet, future::pending, path::Path, time::Duration};
 
@@ -33,36 +33,36 @@ mod watch;
 use scan::Snapshot;
 use watch::DirWatcher;
 
-/// Label by which an app says which sync has brought it.
+/// The app label that holds the name of the sync that owns the app.
 const OWNER_LABEL: &str = "synced-from";
-/// Longest name of a sync, in bytes. Events begin with it.
+/// Maximum length of a sync's name, in bytes. The name is the source of its events.
 const NAME_BYTES_MAX: usize = 63;
-/// Pause before a fleet that does not answer is asked again.
+/// Retry delay when the fleet is unreachable or has no leader.
 const RETRY_DELAY_UNAVAILABLE: Duration = Duration::from_secs(5);
-/// Pause before something is tried again that the fleet has refused: another app may have let the port go.
+/// Retry delay after any other error. A rejected change may succeed later, for example once another app releases a port.
 const RETRY_DELAY_REJECTED: Duration = Duration::from_secs(60);
 
-/// Keep the apps of a fleet like a folder of specs
+/// Sync apps from a directory
 ///
-/// Applies the folder as a whole, and again after every change. What is wrong with it is told here and in
-/// `flotilla events`, and changes nothing.
+/// Applies all specs in the directory atomically, and again after every change. If they are invalid, nothing is
+/// changed, and the errors are printed and recorded in `flotilla events`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
-  flotilla sync apps/                         now and after every change
-  flotilla sync apps/ --name shop --prune     and delete the apps that came from it and are gone
-  flotilla sync apps/ --once                  for CI: returns when all of it serves
-  flotilla sync apps/ --dry-run               what would change")]
+  flotilla sync apps/                         apply now and after every change
+  flotilla sync apps/ --name shop --prune     also delete synced apps that were removed from the directory
+  flotilla sync apps/ --once                  for CI: exit when all apps are serving
+  flotilla sync apps/ --dry-run               show what would change")]
 pub(crate) struct Args {
-    /// Folder of specs (TOML, YAML, JSON); several are one set
+    /// Directory of specs (TOML, YAML, JSON); several directories are applied as one set
     #[arg(value_name = "DIR", required = true)]
     folders: Vec<String>,
-    /// Name for where the specs come from; apps get it as their label `synced-from`
+    /// Name of this sync; it is set as the `synced-from` label of the apps
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// Delete apps with the label that the folder does not have any more; all others must serve first
+    /// Delete apps with this sync's label that are no longer in the directory, once all other apps are serving
     #[arg(long, requires = "name")]
     prune: bool,
-    /// Apply the folder once, and return when it serves
+    /// Apply the directory once, and exit when all its apps are serving
     #[arg(long)]
     once: bool,
     /// Show what would change, and change nothing
@@ -76,8 +76,8 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
     };
     if let Some(name) = args.name.as_ref().filter(|name| !is_valid_name(name)) {
-        return Err(Failure::usage(format!("`{name}` is no name for a sync"))
-            .help("write up to 63 letters, digits, `-`, `_` and `.`"));
+        return Err(Failure::usage(format!("invalid sync name `{name}`"))
+            .help("use up to 63 letters, digits, `-`, `_` and `.`"));
     }
     if args.prune {
         prune::check_directories(&args.folders)?;
@@ -88,7 +88,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         return syncer.sync_once(&mut globals.client(), &snapshot).await;
     }
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-    // All are cancel-safe: a change that was sent is carried out or not, and the next start looks what became of it.
+    // All are cancel-safe: a change in flight is either committed or not, and the next run starts from the fleet's state.
     tokio::select! {
         result = syncer.run_forever() => result,
         _ = interrupt.recv() => Ok(Exit::Interrupted),
@@ -102,7 +102,7 @@ struct Syncer<'a> {
 }
 
 impl Syncer<'_> {
-    /// Follows the folder for ever.
+    /// Watches the directories and syncs them after every change. Never returns.
     async fn run_forever(&self) -> Result<Exit, Failure> {
         let folders = &self.args.folders;
         let watch = DirWatcher::new(folders);
@@ -111,7 +111,7 @@ impl Syncer<'_> {
         let mut last_error = String::new();
         loop {
             let snapshot = scan::wait_until_stable(folders).await;
-            // A change in the meantime makes whatever is still awaited pointless.
+            // Cancel the sync if the directories change again, because its specs are then outdated.
             let result = tokio::select! {
                 result = self.sync_once(&mut client, &snapshot) => result,
                 () = watch.wait_for_change(&snapshot) => continue,
@@ -119,7 +119,7 @@ impl Syncer<'_> {
             let retry_delay = match result {
                 Ok(_) => {
                     if !last_error.is_empty() {
-                        self.record_event(&client, "all is in order again").await;
+                        self.record_event(&client, "succeeded after an earlier failure").await;
                         last_error.clear();
                     }
                     None
@@ -127,7 +127,7 @@ impl Syncer<'_> {
                 Err(failure) => {
                     if last_error != failure.message {
                         self.shell.output.error(&failure);
-                        self.record_event(&client, &format!("nothing is changed: {}", failure.message)).await;
+                        self.record_event(&client, &format!("failed to apply: {}", failure.message)).await;
                         last_error.clone_from(&failure.message);
                     }
                     let is_unavailable = matches!(failure.exit, Exit::Unreachable | Exit::NoLeader);
@@ -147,7 +147,8 @@ impl Syncer<'_> {
         }
     }
 
-    /// Brings the folder, which is in the state `seen`, to the fleet.
+    /// Applies the directories to the fleet once. `snapshot` is their state at the start; pruning is skipped if they
+    /// have changed since.
     async fn sync_once(&self, client: &mut Client, snapshot: &Snapshot) -> Result<Exit, Failure> {
         let Args { folders, name, prune, once, dry_run } = &self.args;
         snapshot.as_ref().map_err(|reason| Failure::usage(reason.clone()))?;
@@ -195,13 +196,13 @@ impl Syncer<'_> {
         let changed: Vec<AppChanged> =
             apps.iter().filter(|app| app.outcome() != Outcome::Unchanged).cloned().collect();
         if changed.is_empty() {
-            self.shell.output.note(format!("= {} as in the folder", plural(apps.len(), "app")));
+            self.shell.output.note(format!("= {} up to date", plural(apps.len(), "app")));
             return Ok(Exit::Done);
         }
         apply::wait_and_report(self.shell, client, &changed, Wait::Committed).await
     }
 
-    /// Makes an event of a message. If the fleet cannot take it, it has at least been printed.
+    /// Records a message as a fleet event. Errors are only logged, because sync failures are printed locally as well.
     async fn record_event(&self, client: &Client, message: &str) {
         let Args { name, folders, .. } = &self.args;
         let folder = || Path::new(&folders[0]).file_name().unwrap_or_default().to_string_lossy().into_owned();
@@ -212,7 +213,7 @@ impl Syncer<'_> {
             TellEventRequest { request: Some(client.request_id()), source, message: message.to_owned() };
         let result = client.read(async |channel| fleet(channel).tell_event(request.clone()).await).await;
         if let Err(failure) = result {
-            tracing::debug!(%failure, "no event of it");
+            tracing::debug!(%failure, "failed to record the event");
         }
     }
 }
@@ -221,16 +222,16 @@ fn add_owner_label(spec: &mut AppSpec, name: &str) -> Result<(), Failure> {
     match spec.labels.insert(OWNER_LABEL.to_owned(), name.to_owned()) {
         Some(other) if other != name => {
             let message = format!(
-                "app `{}` has the label `{OWNER_LABEL} = \"{other}\"`, which a sync writes",
+                "app `{}` sets the label `{OWNER_LABEL} = \"{other}\"`, which is reserved for sync",
                 spec.name
             );
-            Err(Failure::usage(message).help("take it out of the file"))
+            Err(Failure::usage(message).help("remove the label from the spec"))
         }
         Some(_) | None => Ok(()),
     }
 }
 
-/// Checks that no app of the folder was brought by another sync: the two would take it from each other at every change.
+/// Checks that no app in the directories is owned by another sync. Two syncs would overwrite each other on every change.
 fn check_owners(specs: &[AppSpec], apps: &[App], name: Option<&str>) -> Result<(), Failure> {
     let desired: BTreeSet<&str> = specs.iter().map(|spec| spec.name.as_str()).collect();
     let other = apps.iter().filter(|app| desired.contains(app.name.as_str())).find_map(|app| {
@@ -240,14 +241,16 @@ fn check_owners(specs: &[AppSpec], apps: &[App], name: Option<&str>) -> Result<(
     match other {
         None => Ok(()),
         Some((app, owner)) => {
-            Err(Failure::new(Exit::Conflict, format!("app `{app}` comes from the sync `{owner}`")).help(
-                format!("if this is the same one: --name {owner}; else take the app out of one of the two"),
+            Err(Failure::new(Exit::Conflict, format!("app `{app}` is owned by sync `{owner}`")).help(
+                format!(
+                    "if this is the same sync, pass --name {owner}; otherwise remove the app from one of them"
+                ),
             ))
         }
     }
 }
 
-/// The apps that this sync has brought and that the folder does not have any more.
+/// Returns the apps that this sync owns and that are no longer in the directories.
 fn prunable_apps(specs: &[AppSpec], apps: &[App], name: &str) -> Vec<App> {
     let desired: BTreeSet<&str> = specs.iter().map(|spec| spec.name.as_str()).collect();
     let is_prunable = |app: &&App| {
@@ -260,7 +263,7 @@ fn is_owned_by(app: &App, name: &str) -> bool {
     !app.is_out_of_scope && app.labels.get(OWNER_LABEL).is_some_and(|owner| owner == name)
 }
 
-/// Refuses to delete every app that this sync has brought: that looks like another folder in the place of the right one.
+/// Refuses to prune all apps that this sync owns, because that suggests that the wrong directory was given.
 fn check_not_pruning_all(
     specs: &[AppSpec],
     apps: &[App],
@@ -272,11 +275,10 @@ fn check_not_pruning_all(
         return Ok(());
     }
     let names = prunable.iter().map(|app| app.name.as_str()).collect::<Vec<_>>().join(" ");
-    let message = format!(
-        "the folder has none of the apps that came from it before, so these are not deleted: {names}"
-    );
+    let message =
+        format!("refusing to prune: the directory contains none of the previously synced apps: {names}");
     Err(Failure::new(Exit::Failed, message)
-        .help("if they are to go, `flotilla app delete APP` deletes them, one at a time"))
+        .help("to delete them, run `flotilla app delete APP` for each one"))
 }
 
 #[cfg(test)]
@@ -317,13 +319,15 @@ mod tests {
         let check =
             |names: &[&str], name| check_owners(&specs(names), &fleet, name).map_err(|err| err.message);
         assert_eq!(check(&["web", "db", "new"], Some("shop")), Ok(()));
-        assert_eq!(check(&["db"], None), Ok(()), "it was applied by hand, and is taken over");
+        assert_eq!(check(&["db"], None), Ok(()), "a manually applied app is adopted");
         for name in [Some("office"), None] {
-            assert_eq!(check(&["db", "web"], name).unwrap_err(), "app `web` comes from the sync `shop`");
+            assert_eq!(check(&["db", "web"], name).unwrap_err(), "app `web` is owned by sync `shop`");
         }
         let mut spec = specs(&["web"]).remove(0);
         add_owner_label(&mut spec, "shop").unwrap();
         assert_eq!(spec.labels[OWNER_LABEL], "shop");
-        assert!(add_owner_label(&mut spec, "office").unwrap_err().message.contains("which a sync writes"));
+        assert!(
+            add_owner_label(&mut spec, "office").unwrap_err().message.contains("which is reserved for sync")
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! Tables for people: aligned columns, two spaces apart, no borders.
+//! Renders text tables: aligned columns, two spaces apart, without borders.
 
 use comfy_table::{Cell, CellAlignment, Color, ContentArrangement, presets};
 
@@ -20,18 +20,18 @@ pub(crate) fn number(text: impl Into<String>) -> TableCell {
     TableCell { text: text.into(), color: None, is_numeric: true }
 }
 
-/// A cell with the state of an app, a node or a rollout, in the colour of its meaning.
+/// Returns a cell for the state of an app, node or rollout, coloured by severity.
 pub(crate) fn state(state: &str) -> TableCell {
-    // "unreachable for 3m12s" is as red as "unreachable".
+    // "unreachable for 3m12s" gets the same colour as "unreachable".
     let base_state = state.split_once(" for ").map_or(state, |(base_state, _)| base_state);
     TableCell { text: or_dash(state), color: state_color(base_state), is_numeric: false }
 }
 
-/// Renders a table. `columns` are the names in its first line; `None` leaves that line out, for `--no-headers`.
+/// Renders a table. `columns` is the header row; `None` omits it, for `--no-headers`.
 pub(crate) fn render(style: Style, columns: Option<&[&str]>, rows: Vec<Vec<TableCell>>) -> String {
     let mut table = comfy_table::Table::new();
     table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
-    // comfy-table would look at stdout by itself, but `output.rs` has decided about colour already.
+    // Disable comfy-table's own terminal detection: `output.rs` has already decided whether to use colour.
     table.force_no_tty();
     if style.color {
         table.enforce_styling();

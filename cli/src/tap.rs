@@ -1,4 +1,4 @@
-//! `flotilla tap`: the requests of an app while they happen.
+//! `flotilla tap`: streams the requests of an app live.
 
 use flotilla_api::v1::WatchLogsRequest;
 
@@ -10,7 +10,7 @@ use crate::{
 
 /// Show live requests and sessions of an app, on all nodes
 ///
-/// The app needs no log for it. At most so many are shown in a second; how many more there were is said.
+/// The app does not need an access log. Output is limited by --max-rps, and the number of skipped records is reported.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla tap web
@@ -22,16 +22,16 @@ pub(crate) struct Args {
     /// Show only requests with this method
     #[arg(long, value_name = "METHOD")]
     method: Option<String>,
-    /// Show only requests whose path begins like this
+    /// Show only requests whose path starts with this prefix
     #[arg(long, value_name = "PATH")]
     path: Option<String>,
     /// Show only requests with this status, such as 404, 5xx or 400-499
     #[arg(long, value_name = "STATUS", value_parser = parse_status_range)]
     status: Option<(u32, u32)>,
-    /// Show only what this node serves
+    /// Show only requests and sessions on this node
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
-    /// Most requests and sessions that are shown in a second
+    /// Maximum number of requests and sessions to show per second
     #[arg(long, value_name = "N", default_value = "100", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     max_rps: u32,
 }

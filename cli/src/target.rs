@@ -1,4 +1,4 @@
-//! `flotilla target …`: single targets of an app, which people take out for repairs.
+//! `flotilla target …`: lists, drains and reweights individual targets of an app, for example for maintenance.
 
 mod list;
 mod set;

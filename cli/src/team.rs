@@ -1,4 +1,4 @@
-//! `flotilla team …`: teams that share the fleet, with their grants and quotas.
+//! `flotilla team …`: manages the teams that share the fleet, with their grants and quotas.
 
 use clap::Subcommand;
 use flotilla_api::v1::{
@@ -36,7 +36,7 @@ pub(crate) enum TeamCommand {
         name: String,
         #[command(flatten)]
         grants: GrantArgs,
-        /// Revoke grants that apps of the team still use; only target networks are cut off at once
+        /// Revoke grants even if apps of the team still use them; only target networks are blocked immediately
         #[arg(long)]
         force: bool,
     },
@@ -55,7 +55,7 @@ pub(crate) enum TeamCommand {
     #[command(after_help = "Examples:
   flotilla team assign shop --app shop-web")]
     Assign(ObjectArgs),
-    /// Take apps, secrets and certificates from a team, and leave them without an owner
+    /// Release apps, secrets and certificates from a team, leaving them without an owner
     #[command(after_help = "Examples:
   flotilla team release shop --app shop-web")]
     Release(ObjectArgs),
@@ -115,7 +115,7 @@ pub(crate) async fn run(command: TeamCommand, globals: &GlobalArgs) -> Result<Ex
     Ok(Exit::Done)
 }
 
-/// Fails if there is no such team, also on nodes that are too old to have teams.
+/// Fetches a team. Fails if it does not exist, or if the node is too old to support teams.
 pub(crate) async fn describe(client: &Client, name: &str) -> Result<Team, Failure> {
     let teams = fetch(client, name).await?;
     teams

@@ -1,4 +1,4 @@
-//! `flotilla top`: what apps, nodes and targets do now.
+//! `flotilla top`: shows live traffic statistics for apps, nodes and targets.
 
 use std::time::Duration;
 
@@ -22,28 +22,28 @@ use crate::{
 mod rates;
 mod rows;
 
-/// Time between the first two questions of a display that goes on, so that it does not begin with a long pause.
+/// Maximum time between the first two samples in continuous mode, so that the first table appears quickly.
 const FIRST_WINDOW: Duration = Duration::from_secs(1);
-/// Lines of a terminal that are not for rows: columns, what is left out, and the line of the cursor.
+/// Terminal lines that are not available for rows: the header, the count of hidden rows, and the cursor line.
 const RESERVED_LINES: usize = 3;
 
-/// Show what apps, nodes or targets do now: rates, errors, latency, connections
+/// Show live traffic of apps, nodes or targets: rates, errors, latency, connections
 ///
-/// Goes on until Ctrl-C. The busiest come first.
+/// Refreshes until Ctrl-C. Rows are sorted by request rate, highest first.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla top
   flotilla top targets
-  flotilla top --once --window 10s              one table of the next ten seconds
+  flotilla top --once --window 10s              measure for ten seconds and print one table
   flotilla top nodes --once -o json | jq '.items[].requestsPerSecond'")]
 pub(crate) struct Args {
     /// What the rows of the table show
     #[arg(value_enum, default_value = "apps")]
     what: TopView,
-    /// Print one table and end
+    /// Print one table and exit
     #[arg(long)]
     once: bool,
-    /// Time that the numbers of a table are about
+    /// Measurement window of each table
     #[arg(short, long, value_name = "DURATION", default_value = "2s", value_parser = humantime::parse_duration)]
     window: Duration,
 }
@@ -55,7 +55,7 @@ pub(crate) enum TopView {
     Targets,
 }
 
-/// Everything that a region says at one moment.
+/// The counters and state of one region at one point in time.
 #[derive(Debug, Default)]
 struct Sample {
     surveys: Vec<NodeSurvey>,
@@ -64,7 +64,7 @@ struct Sample {
     targets: Vec<Target>,
 }
 
-/// One line of the table, as text and as JSON, with its rate for the order.
+/// One table row, as cells and as JSON, with the request rate to sort by.
 struct Row {
     rate: f64,
     cells: Vec<TableCell>,
@@ -108,7 +108,7 @@ async fn sample(client: &Client, view: TopView) -> Result<Sample, Failure> {
     while let Some(survey) = stream.message().await? {
         sample.surveys.push(survey);
     }
-    // What is asked besides only adds to the rates, and a fleet without a leader may not know it.
+    // The remaining requests only add detail and may fail without a leader, so their errors are ignored.
     if view == TopView::Apps {
         let result = client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await;
         sample.apps = result.map(|reply| reply.apps).unwrap_or_default();
@@ -148,7 +148,7 @@ fn show(
         };
         let unavailable = now.surveys.iter().filter(|survey| !survey.silent.is_empty());
         problems.extend(
-            unavailable.map(|survey| format!("{prefix}nothing from {}: {}", survey.node, survey.silent)),
+            unavailable.map(|survey| format!("{prefix}no data from {}: {}", survey.node, survey.silent)),
         );
         let empty = Sample::default();
         for mut row in rows::build(args.what, before.as_ref().unwrap_or(&empty), now) {

@@ -1,4 +1,4 @@
-//! `--watch`: asks again and again, and shows the answer when it has changed.
+//! `--watch`: polls a command's result, and prints it whenever it changes.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// ECMA-48: cursor home, erase to the end of the page.
+/// ECMA-48 escape sequences that move the cursor home and erase to the end of the screen.
 pub(crate) const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";
 
-/// One answer, as JSON and as text.
+/// The result of a command, rendered both as JSON and as text.
 pub(crate) struct CommandOutput {
     pub(crate) kind: &'static str,
     pub(crate) json: Value,
@@ -28,9 +28,9 @@ impl CommandOutput {
     }
 }
 
-/// Asks every second and shows each answer that differs from the last, until the command is interrupted. A terminal
-/// shows only the latest answer, anything else all of them. An error ends this only before the first answer; after it
-/// errors are shown like answers.
+/// Calls `fetch` every second and prints each result that differs from the previous one, until the command is
+/// interrupted. On a terminal, each text result replaces the previous one; otherwise results are appended. An error
+/// before the first result is returned; later errors are printed like results.
 pub(crate) async fn watch(
     output: &Output,
     fetch: impl AsyncFn() -> Result<CommandOutput, Failure>,

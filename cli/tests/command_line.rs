@@ -1,6 +1,6 @@
-//! The program as a shell sees it, with no fleet in reach.
+//! Tests of the CLI binary that need no running fleet.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on panics")]
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 #[macro_use(test)]
 extern crate flotilla_panics as tokio;
@@ -35,7 +35,7 @@ fn stderr(output: &Output) -> String {
     String::from_utf8(output.stderr.clone()).unwrap()
 }
 
-/// Every verb below `path`, as its help lists them.
+/// Returns `path` and all subcommands under it, recursively, as listed by `--help`.
 fn subcommands(path: &[String]) -> Vec<Vec<String>> {
     let mut args: Vec<&str> = path.iter().map(String::as_str).collect();
     args.push("--help");
@@ -43,7 +43,7 @@ fn subcommands(path: &[String]) -> Vec<Vec<String>> {
     let Some((_, commands)) = help.split_once("\nCommands:\n") else { return vec![path.to_owned()] };
     let mut found = vec![path.to_owned()];
     for line in commands.lines().take_while(|line| !line.is_empty()) {
-        // Names stand two spaces in; what is further in continues a description.
+        // Names are indented by two spaces; lines with more indentation continue a description.
         let name = line
             .strip_prefix("  ")
             .filter(|line| !line.starts_with(' '))
@@ -83,7 +83,7 @@ fn invalid_arguments_are_a_usage_error_with_a_suggestion() {
 
 #[test]
 fn an_unreachable_fleet_is_exit_3_with_the_address_and_a_hint() {
-    // Bound and closed: nobody listens there.
+    // The listener is dropped immediately, so connections to this address are refused.
     let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     for args in
         [&["app", "list"][..], &["cluster", "status"], &["cluster", "init"], &["app", "rollback", "web"]]
@@ -164,7 +164,7 @@ fn colour_is_off_for_pipes_unless_the_flag_enables_it() {
         command.envs(env);
         stderr(&command.output().unwrap()).contains('\x1b')
     };
-    // Here stderr is a pipe: no colour by itself.
+    // Here stderr is a pipe, so colour is off by default.
     assert!(!error(&[], None));
     assert!(error(&["--color", "always"], None));
     assert!(error(&["--color", "always"], Some(("NO_COLOR", "1"))));
@@ -178,7 +178,7 @@ fn a_node_with_invalid_settings_names_them_in_the_error() {
     assert!(stderr(&output).contains("advertise"), "{}", stderr(&output));
     let output = run(&["node", "run", "-f", "/nonexistent/node.toml"]);
     assert_eq!(output.status.code(), Some(2), "{}", stderr(&output));
-    assert!(stderr(&output).contains("read /nonexistent/node.toml"), "{}", stderr(&output));
+    assert!(stderr(&output).contains("failed to read /nonexistent/node.toml"), "{}", stderr(&output));
 }
 
 #[test]
@@ -186,7 +186,7 @@ fn an_empty_address_is_an_error_only_for_commands_that_contact_a_fleet() {
     for empty in ["", " ", ","] {
         let output = flotilla(&["app", "list"]).env("FLOTILLA_ADDR", empty).output().unwrap();
         assert_eq!(output.status.code(), Some(2), "{}", stderr(&output));
-        assert!(stderr(&output).contains("FLOTILLA_ADDR is set, and empty"), "{}", stderr(&output));
+        assert!(stderr(&output).contains("FLOTILLA_ADDR is set but empty"), "{}", stderr(&output));
         let events = flotilla(&["events", "--addr", empty]).output().unwrap();
         assert_eq!(events.status.code(), Some(2), "{}", stderr(&events));
         let schema = flotilla(&["app", "schema"]).env("FLOTILLA_ADDR", empty).output().unwrap();
@@ -194,7 +194,7 @@ fn an_empty_address_is_an_error_only_for_commands_that_contact_a_fleet() {
     }
 }
 
-/// Answers every connection with the same.
+/// Starts a server that sends the same response on every connection, and returns its address.
 fn server(response: &'static str) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -214,7 +214,7 @@ fn the_error_identifies_an_admin_port_or_another_http_server() {
     for (address, message) in [
         (&admin, "this is the admin port of a node"),
         (&admin, "--addr 127.0.0.1:7400"),
-        (&web, "an HTTP server answers there, which is no node"),
+        (&web, "this is an HTTP server, not a Flotilla node"),
     ] {
         for subcommand in [&["app", "list"][..], &["events"]] {
             let output = flotilla(&[subcommand, &["--addr", address]].concat()).output().unwrap();

@@ -1,9 +1,9 @@
-//! `flotilla dev` for real: nodes as processes, traffic through them, a leader that is killed.
+//! End-to-end tests of `flotilla dev`: nodes as real processes, traffic through them, and a leader failure.
 
 #![allow(
     clippy::disallowed_methods,
     clippy::unwrap_used,
-    reason = "a test that cannot go on panics; clocks are real"
+    reason = "a test fails by panicking, and uses real time"
 )]
 #![cfg(target_os = "linux")]
 
@@ -26,7 +26,7 @@ use nix::{
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// A debug build on a busy machine.
+/// Long enough for a debug build on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct DevFleet {
@@ -80,7 +80,7 @@ impl DevFleet {
         self.pids()[leader]
     }
 
-    /// Where the demo app answers.
+    /// Returns the addresses of the demo app.
     fn addresses(&self) -> Vec<SocketAddr> {
         serde_json::from_value(self.banner["demo"]["addresses"].clone()).unwrap()
     }
@@ -98,7 +98,7 @@ impl DevFleet {
 
 impl Drop for DevFleet {
     fn drop(&mut self) {
-        // Its nodes die with it.
+        // The node processes exit with their parent.
         drop(self.process.kill());
         drop(self.process.wait());
         for log in &self.logs {
@@ -107,7 +107,7 @@ impl Drop for DevFleet {
     }
 }
 
-/// Opens all logs of nodes below a directory.
+/// Opens all node logs under a directory, recursively.
 fn node_logs(directory: &Path) -> Vec<File> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let logs = entries.flat_map(|entry| node_logs(&entry.path()));
@@ -122,8 +122,8 @@ fn flotilla(args: &[&str]) -> Command {
     command
 }
 
-/// The first of `count` ports in a row that are free on three addresses, below the range from which
-/// the kernel gives ports to connections.
+/// Returns the first of `count` consecutive ports that are free on three loopback addresses, below the kernel's
+/// ephemeral port range.
 fn free_port(count: u16) -> u16 {
     let free =
         |port| (1..=3).all(|last| TcpListener::bind(SocketAddr::from(([127, 0, 0, last], port))).is_ok());
@@ -131,7 +131,7 @@ fn free_port(count: u16) -> u16 {
     (from..32_000).step_by(7).find(|first| (0..count).all(|offset| free(first + offset))).unwrap()
 }
 
-/// The target that answers.
+/// Sends a GET and returns the name of the target that responded.
 fn get(address: SocketAddr) -> Option<String> {
     let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(2)).ok()?;
     stream.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
@@ -142,7 +142,7 @@ fn get(address: SocketAddr) -> Option<String> {
 }
 
 fn is_alive(pid: i32) -> bool {
-    // A zombie answers to signal 0 too; its parent may be gone before init has reaped it.
+    // Signal 0 succeeds for a zombie too; its parent may exit before init has reaped it.
     let status = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     status.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with('Z'))
 }
@@ -172,7 +172,7 @@ fn a_fleet_starts_serves_applies_a_change_and_cleans_up() {
     assert_eq!(code, Some(0), "{status}");
     assert!(status.contains("3/3 voters"), "{status}");
 
-    // What the banner says to try.
+    // Run the command that the banner suggests.
     let next = dev.banner["demo"]["next"].as_str().unwrap();
     let (code, output) = dev.cli(&["app", "apply", "-f", next]);
     assert_eq!(code, Some(0), "{output}");
@@ -201,11 +201,11 @@ fn a_killed_leader_is_restarted_while_the_other_nodes_keep_serving() {
         let (code, status) = dev.cli(&["cluster", "status", "--addr", &addresses]);
         code == Some(0) && !status.contains("(term 1)")
     };
-    assert_eventually("another node leads", has_new_leader);
+    assert_eventually("another node is the leader", has_new_leader);
     assert_eventually("every node serves again", || {
         dev.addresses().iter().all(|address| get(*address).is_some())
     });
-    assert_eventually("every voter is heard again", || {
+    assert_eventually("all voters are live again", || {
         dev.cli(&["cluster", "status"]).1.contains("3/3 voters")
     });
 }
@@ -218,7 +218,7 @@ fn a_custom_app_replaces_the_demo_and_its_failure_does_not_stop_the_fleet() {
     fs::write(&file, format!("{own}[app.rollout]\nhealthy_deadline = \"1s\"\n")).unwrap();
     let dev = DevFleet::start(&["--nodes", "1", "--app", file.to_str().unwrap()]);
     assert_eq!(dev.banner["demo"], Value::Null);
-    assert_eventually("it failed", || dev.cli(&["app", "list", "--no-headers"]).1.contains("failed"));
+    assert_eventually("the app fails", || dev.cli(&["app", "list", "--no-headers"]).1.contains("failed"));
     assert_eq!(dev.cli(&["cluster", "status"]).0, Some(0));
 
     fs::write(&file, "[[app]]").unwrap();
@@ -243,7 +243,7 @@ fn no_node_outlives_a_parent_that_is_killed() {
     let pids = dev.pids();
     dev.process.kill().unwrap();
     dev.process.wait().unwrap();
-    assert_eventually("the nodes are gone", || pids.iter().all(|pid| !is_alive(*pid)));
+    assert_eventually("the nodes have exited", || pids.iter().all(|pid| !is_alive(*pid)));
 }
 
 #[test]

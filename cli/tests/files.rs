@@ -1,9 +1,9 @@
-//! Files as people save them, name them and change them.
+//! Spec and config files with various encodings and names, and reloading when they change.
 
 #![allow(
     clippy::disallowed_methods,
     clippy::unwrap_used,
-    reason = "a test that cannot go on panics; clocks are real"
+    reason = "a test fails by panicking, and uses real time"
 )]
 
 #[macro_use(test)]
@@ -94,7 +94,7 @@ fn the_config_of_another_proxy_is_converted_from_utf_8_and_utf_16() {
     fs::write(&file, "{\"Apps\":[],}").unwrap();
     let output = offline(&["app", "convert", "--from", "fproxy", &file], b"");
     assert!(stderr(&output).contains("config.json:1:12: "), "{}", stderr(&output));
-    assert!(stderr(&output).contains("take away the comma"), "{}", stderr(&output));
+    assert!(stderr(&output).contains("remove the trailing comma"), "{}", stderr(&output));
 }
 
 #[test]
@@ -142,7 +142,7 @@ fn free_port() -> u16 {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
 }
 
-/// An app that answers everything itself.
+/// Returns the spec of an app that sends a direct response to every request.
 fn direct_response_app(name: &str, port: u16, status: u16) -> String {
     format!(
         "[[app]]\nname = \"{name}\"\nlisten = [\"http:127.0.0.1:{port}\"]\ntargets = [\"127.0.0.1:1\"]\ncheck = \"none\"\n\
@@ -170,7 +170,7 @@ fn wait_until(mut condition: impl FnMut() -> bool, what: &str) {
 
 #[track_caller]
 fn wait_for_status(port: u16, expected: u16) {
-    wait_until(|| status(port) == Some(expected), &format!("port {port} answers {expected}"));
+    wait_until(|| status(port) == Some(expected), &format!("port {port} responds with {expected}"));
 }
 
 #[test]
@@ -187,14 +187,14 @@ fn a_proxy_reloads_changed_added_and_removed_files_in_its_directory() {
     write("B.TOML", &direct_response_app("b", second, 203));
     wait_for_status(second, 203);
     fs::remove_file(dir.path().join("B.TOML")).unwrap();
-    // Its port stays open for a while, for those who were told of it.
+    // Check the log, because the port stays open for a while for clients that still have its address.
     let log_has = |text: &str| proxy.log().matches(text).count();
-    wait_until(|| log_has("removed=[b]") == 1, "the app goes with its file");
-    // A mistake changes nothing, and is told again when somebody asks for it.
+    wait_until(|| log_has("removed=[b]") == 1, "the app is removed with its file");
+    // An invalid file changes nothing, and its error is logged again on SIGHUP.
     write("a.toml", "[[app]]\nnme = 1\n");
-    wait_until(|| log_has("unknown field `nme`") == 1, "the mistake is told");
+    wait_until(|| log_has("unknown field `nme`") == 1, "the error is logged");
     kill(Pid::from_raw(proxy.0.id().try_into().unwrap()), Signal::SIGHUP).unwrap();
-    wait_until(|| log_has("unknown field `nme`") == 2, "and told again");
+    wait_until(|| log_has("unknown field `nme`") == 2, "the error is logged again");
     assert_eq!(status(first), Some(202));
 }
 
@@ -216,7 +216,7 @@ fn a_proxy_serves_many_clients_despite_a_low_soft_limit_on_open_files() {
         let lines = BufReader::new(client).lines().map(Result::unwrap);
         assert_eq!(lines.filter(String::is_empty).take(requests).count(), requests);
     };
-    // The later ones are parked after their first response, unless a second request has come with the first.
+    // Later connections are parked after their first response, unless a second request is pipelined.
     let clients = (0..600).map(|number| {
         let client = TcpStream::connect(("127.0.0.1", port)).unwrap();
         send_requests(&client, 1 + number % 2);

@@ -1,9 +1,9 @@
-//! Verbs against nodes that say what a test wants: exit codes, retries, broken watches.
+//! CLI subcommands against fake nodes with scripted responses: exit codes, retries, broken watches.
 
 #![allow(
     clippy::disallowed_methods,
     clippy::unwrap_used,
-    reason = "a test that cannot go on panics; clocks are real"
+    reason = "a test fails by panicking, and uses real time"
 )]
 
 #[allow(unused_imports, reason = "all tests here are async so far")]
@@ -28,7 +28,7 @@ use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tonic::{Code, Status};
 
-/// `web.toml` in a folder of its own.
+/// Writes `web.toml` into a new temporary directory.
 fn spec() -> (TempDir, String) {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("web.toml");
@@ -223,7 +223,9 @@ async fn a_timeout_while_watching_is_not_reported_as_a_failed_rollout() {
     let output = run(&[&fleet], &["app", "apply", "-f", &file, "--timeout", "500ms"]).await;
     assert_eq!(output.code, Some(3), "{}", output.stderr);
     assert!(
-        output.stderr.contains("help: the rollout goes on: `flotilla rollout status web --watch`"),
+        output
+            .stderr
+            .contains("help: the rollout continues; watch it with `flotilla rollout status web --watch`"),
         "{}",
         output.stderr
     );
@@ -250,7 +252,7 @@ async fn ctrl_c_detaches_and_prints_how_to_reattach() {
     }
     assert_eq!(
         last_line,
-        "detached; the rollout goes on. Watch it again with: flotilla rollout status web --watch"
+        "detached; the rollout continues. Watch it again with: flotilla rollout status web --watch"
     );
 }
 
@@ -265,7 +267,7 @@ async fn an_unchanged_app_that_serves_is_not_waited_for() {
     let (_dir, file) = spec();
     let output = run(&[&fleet], &["app", "apply", "-f", &file]).await;
     assert_eq!((output.code, output.stdout.as_str()), (Some(0), ""));
-    assert_eq!(output.stderr, "= web is unchanged and serves (version 13)\n");
+    assert_eq!(output.stderr, "= web is unchanged and serving (version 13)\n");
 }
 
 fn events(index: u64, messages: &[&str], forgotten: bool) -> EventsReply {
@@ -296,7 +298,7 @@ async fn events_are_printed_as_json_with_a_notice_about_discarded_ones() {
     });
     assert_eq!(document["kind"], "EventList");
     assert_eq!(document["items"], serde_json::json!([event]));
-    assert!(output.stderr.contains("have been forgotten"), "{}", output.stderr);
+    assert!(output.stderr.contains("older events were discarded"), "{}", output.stderr);
     let requests = fleet.script.event_requests.lock().unwrap();
     let expected =
         WatchEventsRequest { app: "web".to_owned(), after: 0, since_ms: Some(3_600_000), follow: false };
@@ -385,7 +387,7 @@ async fn a_delete_waits_for_the_sessions_and_with_closed_for_the_ports() {
     for (wait, out, err) in [
         ("--wait", "✓ web is deleted (T); its ports are closing\n", draining.to_owned()),
         ("--wait=closed", "✓ web is deleted (T)\n", format!("{draining}{closing}")),
-        ("--no-wait", "✓ web is being deleted; its sessions may finish\n", String::new()),
+        ("--no-wait", "✓ web is being deleted; its sessions are draining\n", String::new()),
     ] {
         let deleted = AppChanged {
             app: "web".to_owned(),
@@ -462,7 +464,7 @@ async fn the_status_of_a_cluster_without_a_reachable_leader_is_printed_with_exit
             0,
             "fra   healthy   3/3 voters   leader n1 (term 7)   commit 9   tolerates 1 more failure",
         ),
-        (status(2, "n1"), 4, "fra   leader n2 does not answer n1 (term 7)   3 voters   commit 9"),
+        (status(2, "n1"), 4, "fra   leader n2 is unreachable from n1 (term 7)   3 voters   commit 9"),
         (status(0, "n1"), 4, "fra   n1 knows no leader (term 7)   3 voters   commit 9"),
     ] {
         let fleet = FakeFleet::start(Script { status: queue([Ok(status)]), ..Script::default() }).await;
@@ -526,7 +528,7 @@ async fn the_output_of_get_is_valid_input_for_apply_in_every_format() {
         let printed = run(&[&fleet], &["app", "get", "web", "-o", format]).await;
         assert_eq!(printed.code, Some(0), "{format}: {}", printed.stderr);
         if format == "json" {
-            // Programs read it as the object of the app.
+            // Scripts parse this output as the app's JSON object.
             assert_eq!(printed.stdout.trim_end(), spec);
         }
         fs::write(&file, &printed.stdout).unwrap();

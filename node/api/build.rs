@@ -1,4 +1,4 @@
-//! Compiles the protocol without a protoc binary: protox is a compiler in Rust.
+//! Compiles the protobuf definitions with protox, a compiler written in Rust, so that no protoc binary is needed.
 
 use std::{env, fmt::Write as _, fs, path::PathBuf};
 
@@ -29,7 +29,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// An enum of the calls of our services, so that whoever decides about them decides about all.
+/// Generates an enum of all RPC methods of the `flotilla.v1` services, so that a `match` on it must cover every method.
 fn methods(descriptors: &FileDescriptorSet) -> String {
     let files = descriptors.file.iter().filter(|file| file.package() == "flotilla.v1");
     let calls: Vec<(String, String)> = files
@@ -39,15 +39,15 @@ fn methods(descriptors: &FileDescriptorSet) -> String {
         .collect();
     let list = |line: &dyn Fn(&str, &str) -> String| {
         calls.iter().fold(String::new(), |mut text, (name, path)| {
-            writeln!(text, "{}", line(name, path)).expect("strings take every write");
+            writeln!(text, "{}", line(name, path)).expect("writing to a String cannot fail");
             text
         })
     };
     format!(
-        "/// Every call of the services of a node.\n\
+        "/// An RPC method of a node's gRPC services.\n\
          #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]\npub enum Method {{\n{}}}\n\
          impl Method {{\npub const ALL: &'static [Self] = &[\n{}];\n\
-         /// As HTTP/2 has it: `/flotilla.v1.Fleet/ListApps`.\n\
+         /// Returns the HTTP/2 request path, such as `/flotilla.v1.Fleet/ListApps`.\n\
          pub fn path(self) -> &'static str {{\nmatch self {{\n{}}}\n}}\n}}\n",
         list(&|name, _| format!("{name},")),
         list(&|name, _| format!("Self::{name},")),

@@ -1,7 +1,7 @@
-//! The admin HTTP port: health for load balancers and people, metrics for Prometheus, the API for programs (`http`).
+//! The admin HTTP port: health checks for load balancers and operators, Prometheus metrics, and the HTTP API (`http`).
 //!
-//! `/livez` never depends on quorum. `/readyz` is 503 while a port that the node should serve is closed, and as soon as the
-//! node is asked to stop.
+//! `/livez` never depends on quorum. `/readyz` returns 503 while a port that the node should serve is closed, and as
+//! soon as the node begins to shut down.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -53,10 +53,10 @@ pub(crate) async fn serve(
 pub(crate) struct ReadyQuery {
     /// Name of an app; the node is ready only if it serves this app.
     pub(crate) app: Option<String>,
-    /// The value `ok` lets a node that drains still count as ready. This is for balancers that reset the sessions of a
-    /// target whose check fails; all others should see a drain as early as they can.
+    /// With the value `ok`, a draining node still counts as ready. This is for balancers that reset the sessions of a
+    /// target whose health check fails; all others should detect a drain as early as possible.
     pub(crate) draining: Option<String>,
-    /// Whether the answer tells of the leader, the disk and the apps too.
+    /// If present, the response also reports the status of the leader, the disk and each app.
     pub(crate) verbose: Option<String>,
 }
 
@@ -68,7 +68,7 @@ async fn readyz(
     (if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, text)
 }
 
-/// Whether the node, or one app on it, is to be sent traffic; with the reason, for people.
+/// Returns whether the node, or one app on it, should receive traffic, and a human-readable reason.
 pub(crate) fn readiness(shared: &NodeContext, query: &ReadyQuery) -> (bool, String) {
     let replica = shared.replica.borrow().clone();
     let Some(serving) = shared.serving.borrow().clone() else {
@@ -78,7 +78,7 @@ pub(crate) fn readiness(shared: &NodeContext, query: &ReadyQuery) -> (bool, Stri
         };
     };
     if !serving.has_started() {
-        return not_ready("the node is starting, and not all of its apps are there");
+        return not_ready("the node is starting and has not loaded all of its apps yet");
     }
     let drain_is_ok = query.draining.as_deref() == Some("ok");
     let app_health = match &replica {
@@ -89,28 +89,28 @@ pub(crate) fn readiness(shared: &NodeContext, query: &ReadyQuery) -> (bool, Stri
     if let Some(app) = &query.app {
         let name = AppName::parse(app).ok();
         if let Some(reason) = name.as_ref().and_then(|name| unserved.get(name)) {
-            return not_ready(&format!("app `{app}` does not serve here: {reason}"));
+            return not_ready(&format!("app `{app}` is not serving on this node: {reason}"));
         }
         let health = name.and_then(|name| app_health.get(&name).copied());
         return match health {
             Some(AppHealth::Ready) => ready(),
             Some(AppHealth::Challenge) => {
-                (true, format!("ready for ACME challenges: app `{app}` waits for a certificate\n"))
+                (true, format!("ready for ACME challenges: app `{app}` is waiting for a certificate\n"))
             }
             Some(AppHealth::Drain) if drain_is_ok => ready(),
-            Some(AppHealth::Drain) => not_ready(&format!("app `{app}` drains here")),
+            Some(AppHealth::Drain) => not_ready(&format!("app `{app}` is draining on this node")),
             Some(AppHealth::Down) => not_ready(&format!("app `{app}` has no available target")),
-            None => not_ready(&format!("app `{app}` does not serve here")),
+            None => not_ready(&format!("app `{app}` is not serving on this node")),
         };
     }
     let LastKnownGood { identity, fleet } = serving.desired.borrow().clone();
     let drain = fleet.members.get(&identity.node).and_then(|member| member.drain);
     let (is_ready, mut text) = match (unserved.get_min(), drain) {
-        (Some((app, reason)), _) => not_ready(&format!("app `{app}` does not serve here: {reason}")),
+        (Some((app, reason)), _) => not_ready(&format!("app `{app}` is not serving on this node: {reason}")),
         _ if drain_is_ok => ready(),
         _ if shared.stopping.is_cancelled() => not_ready("the node is stopping"),
-        // Balancers take this answer for "send nothing new"; the ports of the apps stay open.
-        (None, Some(drain)) => not_ready(&format!("the node gives its traffic up: {}", drain.phase)),
+        // This response makes balancers stop sending new connections; the ports of the apps stay open.
+        (None, Some(drain)) => not_ready(&format!("the node is draining: {}", drain.phase)),
         (None, None) => ready(),
     };
     if query.verbose.is_some() {
@@ -123,13 +123,13 @@ pub(crate) fn readiness(shared: &NodeContext, query: &ReadyQuery) -> (bool, Stri
             text += &format!("disk: {disk_error}\n");
         }
         for (app, reason) in &unserved {
-            text += &format!("app {app}: does not serve: {reason}\n");
+            text += &format!("app {app}: not serving: {reason}\n");
         }
         for (app, health) in app_health.iter().filter(|(app, _)| !unserved.contains_key(*app)) {
             let summary = match health {
                 AppHealth::Ready => "ready",
-                AppHealth::Challenge => "waits for a certificate",
-                AppHealth::Drain => "drains",
+                AppHealth::Challenge => "waiting for a certificate",
+                AppHealth::Drain => "draining",
                 AppHealth::Down => "has no available target",
             };
             text += &format!("app {app}: {summary}\n");

@@ -1,8 +1,8 @@
-//! The agent of a node: does on the proxy what the fleet asks of this node, and reports how far it is.
+//! The node agent: applies this node's assignments to the proxy and reports its progress.
 //!
-//! The agent is level-triggered: the plan of an app is made anew from the applied fleet and the running proxy
-//! whenever something about it has changed in either, and that of all apps now and then, so a missed event heals. It
-//! acts on applied assignments only, and needs neither a leader nor a quorum.
+//! The agent is level-triggered. It recomputes an app's plan from the applied fleet and the running proxy whenever the
+//! app changes in either, and all plans periodically, so a missed event does no lasting harm. It acts only on applied
+//! assignments, and needs neither a leader nor a quorum.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -49,44 +49,43 @@ pub(crate) use crash_journal::CrashJournal;
 pub(crate) use probe::ProbeSettings;
 pub(crate) use report::report;
 
-/// How long a rejected generation waits before it is tried again: a port that was taken may be free by then.
+/// Delay before a rejected generation is retried; a port that was in use may be free by then.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How often all that is served is compared with what was decided. Of thousands of apps, one is looked at after the
-/// other.
+/// Interval between drift checks, which compare the running state with the desired state. Apps are checked in batches.
 const DRIFT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Number of apps that an audit looks at in a row; then come events only, for `DRIFT_CHECK_PACE`. Ten thousand apps in one
-/// go would hold up events for tenths of a second, and traffic for milliseconds where a processor has to do both.
+/// Number of apps per batch of a drift check; batches are `DRIFT_CHECK_PACE` apart. Checking ten thousand apps at once
+/// would delay events by tenths of a second, and traffic by milliseconds on a shared CPU.
 const DRIFT_CHECK_BATCH_SIZE: usize = 32;
 const DRIFT_CHECK_PACE: Duration = Duration::from_millis(100);
-/// Number of apps that are acted on before a report: of a thousand apps that change together the leader hears as they
-/// go.
+/// Number of apps reconciled between two reports, so that the leader receives progress when many apps change at once.
 const RECONCILE_BATCH_SIZE: usize = 64;
-/// How long a traffic thread may stand still while a generation is on trial. Then the process ends, and the next one
-/// starts with the generation before. Without a trial there is nobody to blame and nothing won.
+/// How long a worker thread may stall while a generation is activating (see `crash_journal`). After that the process
+/// aborts, and the next one starts with the previous generation. If no generation is activating, a restart would not
+/// help.
 const STALL_MAX: Duration = Duration::from_secs(5);
-/// How long compiling one generation may take. It takes milliseconds; one that takes longer would hold up all others.
+/// Timeout for compiling one generation. Compiling takes milliseconds; a slow generation would block all others.
 const COMPILE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same for an app with filters: a second for each megabyte of a module, and as long as a filter takes to start.
+/// Timeout for compiling an app with filters, which takes a second per megabyte of module plus filter start-up.
 const COMPILE_FILTERS_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long apps are left alone that ran here before the node was this member and that the fleet does not ask for: a
-/// node that has just joined a cluster is given its apps one after the other, and may serve them already.
+/// How long unassigned apps that were running before the node became this member are kept. A node that has just joined
+/// a cluster receives its assignments one by one, and may already be serving those apps.
 const INHERITED_GRACE_PERIOD: Duration = Duration::from_secs(60);
-/// Shortest time between two looks at trials that end one after the other: each walks all records and syncs the disk.
+/// Minimum interval between two checks for finished bakes; each check scans all records and syncs to disk.
 const BAKE_CHECK_INTERVAL_MIN: Duration = Duration::from_millis(100);
-/// A traffic thread that has not moved for this long may turn out to stand still.
+/// A worker thread that has made no progress for this long is suspected of having stalled.
 const STALL_SUSPECTED: Duration = Duration::from_secs(2);
 
 pub(crate) type GenerationKey = (AppName, GenerationId);
 
-/// What this node reports, and up to which log index it has acted: a report that claimed more would let the
-/// coordinator take "not there yet" for "gone already".
+/// The state that this node reports, and the log index up to which it has reconciled. With too high an index, the
+/// coordinator would mistake a generation that has not started yet for one that has been removed.
 #[derive(Clone, Default)]
 pub(crate) struct RunningState {
-    /// 0 until the agent has acted on all that it was asked first.
+    /// Log index that the agent has fully reconciled; 0 until it has processed its initial assignments.
     pub(crate) applied: u64,
-    /// All generations that run here or were asked for.
+    /// Reports for all generations that are running on or assigned to this node.
     generations: Generations,
-    /// Apps that this node should serve and does not, or not on all their ports, each with the reason.
+    /// Apps that this node should serve but is not serving on all of their ports, each with the reason.
     pub(crate) unserved: OrdMap<AppName, String>,
 }
 
@@ -95,7 +94,7 @@ impl RunningState {
         &self.generations
     }
 
-    /// Generations that serve here and have nothing to complain of.
+    /// Generations that are serving on this node and report no problem.
     pub(crate) fn healthy_generations(&self) -> impl Iterator<Item = &GenerationKey> {
         let is_healthy =
             |report: &GenerationReport| report.readiness == Readiness::Serving && report.detail.is_empty();
@@ -105,36 +104,36 @@ impl RunningState {
 
 pub(crate) struct Agent {
     me: NodeId,
-    /// What this node shall serve, and under which identity.
+    /// The fleet state that this node should serve, and the node's identity.
     desired_state: watch::Receiver<LastKnownGood>,
-    /// The fleet that the agent is acting on, or acted on last.
+    /// The fleet state that the agent is reconciling, or last reconciled.
     applied_fleet: Arc<Fleet>,
-    /// Apps to look at next time, whether or not something has changed about them since.
+    /// Apps to reconcile in the next pass, whether or not they have changed.
     dirty: BTreeSet<AppName>,
-    /// Changed apps that the agent has not looked at yet.
+    /// Changed apps that the agent has not reconciled yet.
     pending: BTreeSet<AppName>,
-    /// Shared ports that stay closed until the agent has acted on all the apps that it started with.
+    /// Shared ports that stay closed at start-up until the agent has reconciled all of their apps.
     deferred_ports: SharedPorts,
     /// Apps that run here although some of their hosts have no certificate yet.
     missing_certificates: BTreeSet<AppName>,
-    /// Apps that the current audit has not looked at yet.
+    /// Apps that the current drift check has not covered yet.
     drift_check_queue: BTreeSet<AppName>,
     proxy: Proxy,
     node_settings: NodeSettings,
     records: GenerationRecords,
     crash_journal: CrashJournal,
-    /// When trials are looked at next; `None`: no generation bakes.
+    /// When to next check for finished bakes; `None` if no generation is baking.
     next_bake_end: Option<Instant>,
     started: Instant,
     probes: Probes,
-    /// Apps that ran here before the node was this member, and that the fleet has not asked for yet.
+    /// Apps that were running before the node became this member, and that are not assigned to it yet.
     inherited: BTreeSet<AppName>,
     inherited_at: Instant,
-    /// What certificate authorities are shown.
+    /// ACME challenge responses and their ports.
     acme_challenges: acme_challenges::ChallengeResponder,
-    /// The code of the filters that run here.
+    /// WebAssembly modules of the filters that run on this node.
     modules: ModuleCache,
-    /// The last step that was taken for a drain of the node.
+    /// The drain mode that was last applied to the proxy.
     drain_mode: drain::DrainMode,
     running: watch::Sender<RunningState>,
 }
@@ -177,7 +176,7 @@ impl Agent {
         )
     }
 
-    /// The agent of the node that `config` describes.
+    /// Creates an agent from the node's configuration.
     pub(crate) fn from_config(
         desired_state: watch::Receiver<LastKnownGood>,
         proxy: Proxy,
@@ -188,9 +187,9 @@ impl Agent {
         Self::new(desired_state, proxy, config.node_settings(), probes, crash_journal)
     }
 
-    /// Acts on what the fleet decides until the node closes its ports: a port opened later would keep it from ending.
+    /// Reconciles the proxy with the fleet until the node closes its ports; a port opened after that would block shutdown.
     pub(crate) async fn run(mut self, closing: CancellationToken) -> anyhow::Result<()> {
-        // Cancel-safe: the proxy finishes what it was told, and nothing follows from it any more.
+        // Cancel-safe: the proxy completes commands that it has received, and their results are no longer needed.
         tokio::select! {
             ended = self.reconcile_loop() => return ended,
             () = closing.cancelled() => {}
@@ -217,7 +216,7 @@ impl Agent {
         let mut drift_batch = BTreeSet::new();
         self.recover_digests().await;
         loop {
-            // Many changes at once are handled in parts, and nothing else before they are done.
+            // A large set of changes is processed in batches, and newer changes wait until it is done.
             if self.pending.is_empty() {
                 probes.borrow_and_update();
                 let LastKnownGood { identity, fleet } = self.desired_state.borrow_and_update().clone();
@@ -246,7 +245,7 @@ impl Agent {
             let wanted = drain::desired_mode(fleet.members.get(&self.me).map(AsRef::as_ref));
             drain::apply(&self.proxy, wanted, &mut self.drain_mode);
             self.publish(&fleet, &apps);
-            // Cancel-safe: watch channels and intervals remember.
+            // Cancel-safe: watch channels and intervals keep their state.
             tokio::select! {
                 changed = self.desired_state.changed() => changed?,
                 () = proxy.changed() => {}
@@ -273,12 +272,12 @@ impl Agent {
         self.proxy.defer_listening(self.deferred_ports.waiting());
     }
 
-    /// A new member may run apps already, and is asked for them one after the other.
+    /// Switches to a new member identity. Running apps count as inherited until they are assigned to this node.
     fn become_member(&mut self, me: NodeId) {
         self.me = me;
         self.inherited = self.proxy.apps().iter().filter_map(|app| AppName::parse(app).ok()).collect();
         self.inherited_at = Instant::now();
-        // A node that rejoins has all its assignments already. Any other app is one of a lost history.
+        // A rejoining node already has all of its assignments. Any other app comes from a discarded log.
         if self.applied_fleet.recovery.has_rejoined(me) {
             let is_lost = |app: &AppName| self.applied_fleet.assignments_of(me, app).next().is_none();
             for app in self.inherited.clone().into_iter().filter(is_lost) {
@@ -289,8 +288,8 @@ impl Agent {
         self.pending.extend(self.all_apps());
     }
 
-    /// Finds out what the generations were compiled from that an earlier agent has left on the proxy: only that agent
-    /// knew.
+    /// Recomputes the digests of generations that a previous agent left running on the proxy, since only that agent had
+    /// them.
     async fn recover_digests(&mut self) {
         let fleet = self.desired_state.borrow().fleet.clone();
         for key in self.proxy.status().iter().filter_map(plan::key) {
@@ -308,7 +307,7 @@ impl Agent {
         }
     }
 
-    /// Has what could not be prepared tried again.
+    /// Clears non-permanent rejections, so that those generations are retried.
     fn clear_transient_rejections(&mut self) {
         for ((app, _), record) in self.records.iter_mut() {
             if record.rejection.take_if(|rejection| !rejection.is_permanent).is_some() {
@@ -317,7 +316,7 @@ impl Agent {
         }
     }
 
-    /// Apps about which something has changed since the last look, or may have.
+    /// Returns the apps that have changed, or may have changed, since the last pass.
     fn changed_apps(&mut self, fleet: &Fleet, changed_in_proxy: BTreeSet<Arc<str>>) -> BTreeSet<AppName> {
         let mut apps = std::mem::take(&mut self.dirty);
         apps.extend(fleet.apps_changed_since(&self.applied_fleet));
@@ -331,7 +330,7 @@ impl Agent {
             apps.extend(waiting.map(|((app, _), _)| app.clone()));
             apps.extend(self.missing_certificates.iter().cloned());
         }
-        // Suspects are tried again by and by.
+        // Generations that crashed the node are retried after a backoff.
         apps.extend(self.crash_journal.crashed_generations().map(|((app, _), _)| app.clone()));
         apps
     }
@@ -340,8 +339,7 @@ impl Agent {
         !(self.pending.is_empty() && self.dirty.is_empty())
     }
 
-    /// Apps whose sessions are coming to an end. They are looked at regularly, because no event says when a session
-    /// ends.
+    /// Returns the apps that have a draining generation. They are polled, because no event is raised when a session ends.
     fn draining_apps(&self) -> Vec<AppName> {
         let running = self.running.borrow();
         let draining =
@@ -349,7 +347,7 @@ impl Agent {
         draining.map(|((app, _), _)| app.clone()).collect()
     }
 
-    /// All apps that this node is asked for or runs.
+    /// Returns all apps that are assigned to or running on this node.
     fn all_apps(&self) -> BTreeSet<AppName> {
         let assigned =
             self.applied_fleet.assignments.get(&self.me).into_iter().flat_map(|assigned| assigned.keys());
@@ -359,7 +357,7 @@ impl Agent {
         assigned.chain(reported.keys()).map(|(app, _)| app.clone()).chain(on_proxy).collect()
     }
 
-    /// Looks at part of the apps of an audit. Apps about which nothing has changed have nothing to be done.
+    /// Reconciles one batch of a drift check and returns its apps. Unchanged apps should need no action.
     async fn check_drift_batch(
         &mut self,
         fleet: &Fleet,
@@ -369,18 +367,18 @@ impl Agent {
         apps.retain(|app| !reconciled.contains(app) && !self.pending.contains(app));
         let actions = self.reconcile(fleet, &apps).await;
         if actions > 0 {
-            warn!(actions, "the audit found what no event had led to");
+            warn!(actions, "drift check found changes that no event had triggered");
         }
         apps
     }
 
-    /// Acts on these apps until there is nothing to do; a plan after an action may ask for the next one. Returns the
-    /// number of actions.
+    /// Plans and executes actions for these apps until the plan is empty, since one action can lead to another. Returns
+    /// the number of actions.
     async fn reconcile(&mut self, fleet: &Fleet, apps: &BTreeSet<AppName>) -> usize {
         let mut acted = 0;
         self.apply_target_weights(fleet, apps);
         self.reject_crashed_generations(fleet);
-        // The plan does not see a generation that took the node down, so the generation before serves on.
+        // Permanently rejected generations are hidden from the plan, so the previous generation keeps serving.
         let may_try =
             |key: &GenerationKey| self.records.rejection(key).is_none_or(|rejection| !rejection.is_permanent);
         let mut desired: Assignments =
@@ -415,16 +413,15 @@ impl Agent {
                 | Action::Remove { .. } => None,
             });
             if let Err(error) = self.crash_journal.record_activating(to_prepare) {
-                warn!(%error, "a generation is tried without a note of it");
+                warn!(%error, "failed to record generation activation in the crash journal");
             }
             for action in actions {
                 let key = action.key().clone();
-                // A generation that could not be prepared cannot serve either, and the first reason is the one to
-                // tell.
+                // A generation that failed to prepare cannot serve either; report only the first error.
                 if self.records.rejection(&key).is_some() {
                     continue;
                 }
-                debug!(?action, "act");
+                debug!(?action, "executing action");
                 let is_shift = matches!(action, Action::Serve { .. } | Action::Share { .. });
                 let acted = self.execute(fleet, action).await;
                 if is_shift || acted.is_err() {
@@ -441,7 +438,7 @@ impl Agent {
         }
     }
 
-    /// Tells the proxy what people have decided about targets, before a generation can send anything to one.
+    /// Applies operators' target weights and drains to the proxy, before a generation can send traffic to a target.
     fn apply_target_weights(&self, fleet: &Fleet, apps: &BTreeSet<AppName>) {
         for app in apps {
             let set = fleet.apps.get(app).into_iter().flat_map(|app| &app.targets);
@@ -451,7 +448,7 @@ impl Agent {
         }
     }
 
-    /// Leaves out what cannot be prepared before a certificate comes. The generation before serves on.
+    /// Removes from `desired` the generations that are waiting for a certificate. The previous generation keeps serving.
     fn wait_for_certificates(&mut self, fleet: &Fleet, apps: &BTreeSet<AppName>, desired: &mut Assignments) {
         self.records.update(apps, |_, record| record.waiting = None);
         let missing = |key: &GenerationKey| certificates::blocking_host(fleet, self.me, key);
@@ -468,8 +465,8 @@ impl Agent {
         }
     }
 
-    /// Keeps apps that ran before this agent did and are asked for as they are. Preparing them again only finds out
-    /// what they are.
+    /// Adopts inherited apps that are now assigned to this node. Preparing a running generation again only verifies
+    /// that it matches the assignment.
     async fn adopt_inherited(&mut self, fleet: &Fleet, desired: &Assignments, apps: &BTreeSet<AppName>) {
         if self.inherited_at.elapsed() > INHERITED_GRACE_PERIOD {
             self.inherited.clear();
@@ -483,12 +480,12 @@ impl Agent {
                 if desired.contains_key(&key)
                     && let Err(rejection) = self.prepare(fleet, key.clone()).await
                 {
-                    warn!(app = %key.0, generation = %key.1, error = rejection.reason, "what runs here is something else");
+                    warn!(app = %key.0, generation = %key.1, error = rejection.reason, "failed to adopt the running generation");
                     let cut_after = Some(plan::drain_timeout(fleet, &key));
                     if rejection.is_permanent {
                         self.records.get_or_default(key.clone()).rejection = Some(rejection);
                     }
-                    // The generation comes back as the fleet means it, once this one has gone.
+                    // Once this generation is removed, it is recreated from the fleet's spec.
                     self.proxy.evict(key.0.as_str());
                     let _gone = self.proxy.remove(key.0.as_str(), key.1.0, cut_after);
                 }
@@ -496,7 +493,7 @@ impl Agent {
         }
     }
 
-    /// What this node is asked to do with the generations of these apps.
+    /// Returns this node's assignments for the generations of these apps.
     fn desired(&self, fleet: &Fleet, apps: &BTreeSet<AppName>) -> Assignments {
         let assignments = |app| {
             let assignments = fleet.assignments_of(self.me, app);
@@ -514,32 +511,32 @@ impl Agent {
         match action {
             Action::Prepare { key } => self.prepare(fleet, key).await,
             Action::Serve { key: (app, generation) } => {
-                info!(%app, %generation, "serve");
+                info!(%app, %generation, "serving generation");
                 self.start_bake(fleet, &(app.clone(), generation));
                 self.proxy.serve(app.as_str(), generation.0).map_err(|err| err.to_string().into())
             }
             Action::Share { key: (app, generation), percent, rest } => {
-                info!(%app, %generation, percent, %rest, "share");
+                info!(%app, %generation, percent, %rest, "splitting traffic between generations");
                 self.start_bake(fleet, &(app.clone(), generation));
                 self.proxy
                     .share(app.as_str(), generation.0, percent, rest.0)
                     .map_err(|err| err.to_string().into())
             }
             Action::Drain { key: (app, generation) } => {
-                info!(%app, %generation, "drain");
+                info!(%app, %generation, "draining generation");
                 self.close_ports_if_deleted(fleet, &app);
                 self.proxy.drain(app.as_str(), generation.0).map_err(|err| err.to_string().into())
             }
             Action::Remove { key: (app, generation), cut_after } => {
-                info!(%app, %generation, "remove");
+                info!(%app, %generation, "removing generation");
                 self.close_ports_if_deleted(fleet, &app);
                 self.proxy.remove(app.as_str(), generation.0, cut_after).map_err(|err| err.to_string().into())
             }
         }
     }
 
-    /// A port that moves elsewhere stays open for clients that are still connecting. A deleted app has nowhere else to
-    /// serve them, and must not take new requests for that long.
+    /// Closes the ports of a deleted app immediately. A port that moves elsewhere stays open for clients that are still
+    /// connecting, but a deleted app must not accept new requests during that time.
     fn close_ports_if_deleted(&self, fleet: &Fleet, app: &AppName) {
         if fleet.apps.get(app).is_some_and(|app| app.deleted) {
             self.proxy.evict(app.as_str());
@@ -550,14 +547,14 @@ impl Agent {
         let (Some(generation), Some(assignment)) =
             (fleet.generations.get(&key), fleet.assignment(self.me, &key.0, key.1))
         else {
-            return Err("the fleet does not know the generation".to_owned().into());
+            return Err("the generation was not found in the fleet".to_owned().into());
         };
         let code = self.modules.load(fleet, &generation.spec).await?;
         let config =
             translate::translate(&generation.spec, key.1, &assignment.ports, &code, &self.node_settings);
         let compiled = match self.compile(config, generation.spec.clone()).await {
             Ok(compiled) => compiled?,
-            // Compiling the generation again would end the same way.
+            // Compiling the generation again would fail in the same way.
             Err(reason) => return Err(GenerationRejection { is_permanent: true, ..reason.into() }),
         };
         let digests = CompiledDigests { spec: spec_digest(&generation.spec), proxy: compiled.digest() };
@@ -566,8 +563,8 @@ impl Agent {
         Ok(())
     }
 
-    /// Compiles an app on a thread of its own, so that a compilation that does not end, or panics, is only a
-    /// rejection. The outer error is about compiling, the inner one about what was compiled.
+    /// Compiles an app on a blocking thread, so that a hang or a panic only rejects the generation. The outer error is
+    /// a timeout or a panic; the inner error is an invalid configuration.
     async fn compile(
         &self,
         config: AppConfig,
@@ -582,14 +579,12 @@ impl Agent {
         });
         match tokio::time::timeout(time_limit, compiling).await {
             Ok(Ok(compiled)) => Ok(compiled),
-            Ok(Err(panic)) => Err(format!("compiling it panicked: {}", panic_message(panic))),
-            Err(_) => {
-                Err(format!("compiling it took longer than {}", humantime::format_duration(time_limit)))
-            }
+            Ok(Err(panic)) => Err(format!("compilation panicked: {}", panic_message(panic))),
+            Err(_) => Err(format!("compilation timed out after {}", humantime::format_duration(time_limit))),
         }
     }
 
-    /// Refuses generations that took the node down, until their rollout says otherwise.
+    /// Rejects generations that crashed the node, until their rollout has completed and the backoff has elapsed.
     fn reject_crashed_generations(&mut self, fleet: &Fleet) {
         let uptime = self.started.elapsed();
         let mut retryable = Vec::new();
@@ -605,12 +600,12 @@ impl Agent {
         }
         for key in retryable {
             if self.records.get_or_default(key.clone()).rejection.take().is_some() {
-                info!(app = %key.0, generation = %key.1, "tried again after a crash");
+                info!(app = %key.0, generation = %key.1, "retrying generation after a crash");
             }
         }
     }
 
-    /// Puts a generation that serves on trial: it has survived when it has served for as long as it bakes.
+    /// Starts the bake timer of an activating generation. It has survived once it has served for `rollout.min_healthy`.
     fn start_bake(&mut self, fleet: &Fleet, key: &GenerationKey) {
         let Some(generation) = fleet.generations.get(key) else { return };
         failpoints::trigger(Failpoint::Serve, &generation.spec.labels, &|| {
@@ -625,7 +620,7 @@ impl Agent {
 
     fn finish_bakes(&mut self) {
         let now = Instant::now();
-        // No trial is passed while a thread stands still.
+        // No bake finishes while a worker thread is stalled.
         if self.proxy.stalled_for() >= STALL_SUSPECTED {
             self.next_bake_end = Some(now + RETRY_INTERVAL);
             return;
@@ -635,7 +630,7 @@ impl Agent {
             .iter_mut()
             .filter_map(|(key, record)| record.runtime.bake_end.take_if(|at| *at <= now).map(|_| key));
         if let Err(error) = self.crash_journal.record_survived(baked) {
-            warn!(%error, "generations have survived without a note of it");
+            warn!(%error, "failed to record survived generations in the crash journal");
         }
         self.next_bake_end = self.records.next_bake_end().map(|next| next.max(now + BAKE_CHECK_INTERVAL_MIN));
     }
@@ -643,13 +638,16 @@ impl Agent {
     fn abort_if_stalled(&self) {
         let stalled = self.proxy.stalled_for();
         if stalled >= STALL_MAX && self.crash_journal.any_activating() {
-            error!(?stalled, "a traffic thread stands still since a generation is on trial: starting anew");
-            // Waiting for anything would be no use here: the thread that stands still would be part of it.
+            error!(
+                ?stalled,
+                "worker thread stalled while a new generation was activating; aborting to restart"
+            );
+            // A graceful shutdown would hang, because it waits for the stalled thread.
             std::process::abort();
         }
     }
 
-    /// Compares what runs with what was decided, a part of the apps at a time. It should never find anything.
+    /// Compares the running state with the desired state and queues all apps for batched checks. Drift is not expected.
     async fn check_drift(&mut self) {
         if self.drift_check_queue.is_empty() {
             self.drift_check_queue = self.all_apps();
@@ -676,7 +674,7 @@ impl Agent {
             }
             record.rejection.take_if(|_| desired(key).is_none());
         });
-        // At a start the fleet may be older than what was tried last: a generation is named by its place in the log.
+        // At start-up the fleet may be older than the last activated generation; generation ids are log indexes.
         self.crash_journal.retain_assigned(apps, |key| desired(key).is_some() || key.1.0 > fleet.index);
         let phases = running.iter().map(|(key, status)| (key.clone(), status.phase)).collect();
         let spec = |key: &GenerationKey| fleet.generations.get(key).map(|generation| &*generation.spec);
@@ -739,7 +737,7 @@ impl Agent {
                 None => {}
             }
         }
-        // While some apps are left, the agent has not acted on everything that this fleet asks.
+        // The applied index advances only when no apps are pending.
         let applied = if self.pending.is_empty() { fleet.index } else { previous.applied };
         if previous.applied != applied || previous.generations != generations || previous.unserved != unserved
         {
@@ -748,7 +746,7 @@ impl Agent {
     }
 }
 
-/// Waits until `at`; `None`: for ever.
+/// Sleeps until `at`, or forever if it is `None`.
 async fn sleep_until_or_forever(at: Option<Instant>) {
     match at {
         Some(at) => tokio::time::sleep_until(at).await,
@@ -757,9 +755,9 @@ async fn sleep_until_or_forever(at: Option<Instant>) {
 }
 
 fn panic_message(panic: tokio::task::JoinError) -> String {
-    let Ok(payload) = panic.try_into_panic() else { return "it was given up".to_owned() };
+    let Ok(payload) = panic.try_into_panic() else { return "the task was cancelled".to_owned() };
     let text = payload.downcast_ref::<String>().map(String::as_str);
-    text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("without a word").to_owned()
+    text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("no panic message").to_owned()
 }
 
 #[cfg(test)]

@@ -1,16 +1,16 @@
-//! The allocator of every program that a node is part of.
+//! The global allocator of every binary that links this crate.
 
 use mimalloc::MiMalloc;
 
-/// glibc's allocator keeps what a burst of connections needed; mimalloc gives it back.
+/// glibc's allocator retains the memory of a connection burst; mimalloc returns it to the kernel.
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 
-/// Returns to the kernel the memory that this thread has freed. By itself mimalloc does so only when the thread
-/// allocates again, which the worker of ten thousand idle connections does not.
+/// Returns the memory that this thread has freed to the kernel. On its own, mimalloc does so only when the thread
+/// allocates again, which a worker with only idle connections does not.
 pub(crate) fn release_memory() {
     // SAFETY: `mi_collect` may be called at any time by any thread, and touches only the heap of that thread.
-    #[expect(unsafe_code, reason = "a function of C without a safe binding")]
+    #[expect(unsafe_code, reason = "a C function without a safe binding")]
     unsafe {
         libmimalloc_sys::mi_collect(false);
     }

@@ -1,13 +1,13 @@
-//! Load balancers outside the fleet. On the leader, one task for each of them brings what it has to what it should
-//! have, and reports what it was seen to have.
+//! External load balancers. On the leader, one task per balancer syncs it to the desired state and reports its observed
+//! state.
 //!
-//! The tasks are level-triggered: each round compares everything, so a missed event, a restarted balancer and an
-//! operator's change are all put right in the same way. Before each round the leader makes sure, with a quorum, that
-//! it still leads: a leader that was cut off without knowing changes nothing. One case is left, a round that was
-//! begun in time and ends late. It writes whole states and not differences, so the next round overwrites it.
+//! The tasks are level-triggered: each sync compares everything, so a missed event, a balancer restart and an
+//! operator's change are all corrected in the same way. Before each sync the leader confirms its leadership with a
+//! quorum, so a partitioned leader changes nothing. One case remains: a sync that starts in time but finishes late. It
+//! writes full states rather than differences, so the next sync overwrites it.
 //!
-//! `desired` decides what balancers should have; `haproxy` and `nginx` make it so, `envoy` answers those that
-//! subscribe, and `checks` those that ask. `local` is where rounds run, on the leader or on the node that reaches the
+//! `desired` computes the desired state. `haproxy` and `nginx` push it, `envoy` serves it to xDS subscribers, and
+//! `checks` responds to balancers that poll. `sync` runs a sync, on the leader or on the node that can reach the
 //! balancer.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -41,19 +41,19 @@ use desired::{Service, Services};
 use status::{Health, SyncOutcome};
 use sync::SyncError;
 
-/// How often nodes are checked for silence, which passes without an event.
+/// How often node liveness is checked, since a node that stops reporting raises no event.
 const LIVENESS_INTERVAL: Duration = Duration::from_millis(100);
-/// How often a balancer is looked at although nothing is to be changed.
+/// How often a balancer is polled when the desired state has not changed.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Pause after a round that failed; doubles with each further one up to `BACKOFF_MAX`.
+/// Backoff after a failed sync; doubles with each further failure up to `BACKOFF_MAX`.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
-/// How long a round on another node may take.
+/// Timeout for a sync that runs on another node.
 const REMOTE_SYNC_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long a quorum may take to confirm that this node leads.
+/// Timeout for confirming this node's leadership with a quorum.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Keeps the balancers up to date. Every node runs this; it acts while the node leads.
+/// Keeps the balancers up to date. Runs on every node, but acts only while the node is the leader.
 pub(crate) async fn run(replica: Arc<Replica>) -> anyhow::Result<()> {
     let mut fleet = replica.fleet.clone();
     let mut reports = replica.reports.changes();
@@ -65,7 +65,7 @@ pub(crate) async fn run(replica: Arc<Replica>) -> anyhow::Result<()> {
     let mut is_dirty = true;
     loop {
         let term = replica::leader_term(&metrics.borrow_and_update());
-        // Changes from before this look count as seen, and later ones do not.
+        // Mark earlier changes as seen before reading, so that later ones wake the loop again.
         is_dirty |= fleet.has_changed()? || reports.has_changed()?;
         reports.borrow_and_update();
         statuses.borrow_and_update();
@@ -87,7 +87,7 @@ pub(crate) async fn run(replica: Arc<Replica>) -> anyhow::Result<()> {
             leading.update(&replica, &current, is_dirty);
         }
         publish(&replica, &current, leading.is_some());
-        // Cancel-safe: watch channels and intervals remember.
+        // Cancel-safe: watch channels and intervals keep their state.
         is_dirty = tokio::select! {
             changed = fleet.changed() => changed.map(|()| true)?,
             changed = reports.changed(), if leading.is_some() => changed.map(|()| true)?,
@@ -98,7 +98,7 @@ pub(crate) async fn run(replica: Arc<Replica>) -> anyhow::Result<()> {
     }
 }
 
-/// Tells the coordinator what balancers were seen to do.
+/// Publishes the observed state of the balancers to the rollout coordinator.
 fn publish(replica: &Replica, fleet: &flotilla_raft_store::Fleet, is_leader: bool) {
     let observations = if is_leader { replica.balancer_statuses.observed(fleet) } else { Vec::new() };
     replica.balancers.send_if_modified(|previous| {
@@ -113,7 +113,7 @@ fn publish(replica: &Replica, fleet: &flotilla_raft_store::Fleet, is_leader: boo
 struct SyncController {
     term: u64,
     since: Instant,
-    /// Nodes that were live, and whether silence counted, when the services were last computed.
+    /// The live nodes, and whether non-reporting nodes counted as down, when the services were last computed.
     last_liveness: Option<(Vec<NodeId>, bool)>,
     /// The task of each balancer, with the settings that it was started with.
     syncs: BTreeMap<String, (Arc<Balancer>, AbortHandle)>,
@@ -131,8 +131,8 @@ impl SyncController {
         }
     }
 
-    /// Whether other nodes count as live than at the last look. With 10,000 apps it saves computing the services each
-    /// time.
+    /// Records node liveness and returns whether it has changed since the last call. This avoids recomputing the
+    /// services on every tick, which matters with 10,000 apps.
     fn refresh_liveness(&mut self, replica: &Replica, fleet: &flotilla_raft_store::Fleet) -> bool {
         let live = fleet.members.keys().copied().filter(|node| replica.reports.is_live(*node)).collect();
         let liveness = Some((live, replica.reports.grace_period_elapsed(self.since.elapsed())));
@@ -141,7 +141,7 @@ impl SyncController {
         has_changed
     }
 
-    /// Computes what balancers should have, and starts or ends their tasks as the fleet's settings say.
+    /// Recomputes the desired services, and starts or stops sync tasks to match the fleet's balancer settings.
     fn update(&mut self, replica: &Arc<Replica>, fleet: &flotilla_raft_store::Fleet, is_dirty: bool) {
         let wanted = !fleet.balancers.is_empty() || replica.services.receiver_count() > 0;
         if !wanted {
@@ -168,7 +168,7 @@ impl SyncController {
         });
         for (name, settings) in &fleet.balancers {
             if !self.syncs.contains_key(name) {
-                info!(balancer = name, term = self.term, "tell balancer");
+                info!(balancer = name, term = self.term, "starting balancer sync");
                 let balancer_sync = BalancerSync {
                     replica: replica.clone(),
                     term: self.term,
@@ -184,7 +184,7 @@ impl SyncController {
     }
 }
 
-/// Keeps one balancer at what it should have, until the leader's term ends.
+/// The task that keeps one balancer in the desired state until the leader's term ends.
 struct BalancerSync {
     replica: Arc<Replica>,
     term: u64,
@@ -196,9 +196,9 @@ struct BalancerSync {
 impl BalancerSync {
     async fn run(mut self) {
         let interval_floor = match &self.settings.kind {
-            // HAProxy answers commands between two events of its loop.
+            // HAProxy handles commands within its event loop, so they are cheap.
             BalancerKind::Haproxy(_) => Duration::from_millis(5),
-            // Each reload starts new workers, and the old ones stay until their last session.
+            // Each reload starts new workers, and the old ones stay until their last session ends.
             BalancerKind::Nginx { .. } => Duration::from_secs(2),
             BalancerKind::Envoy { .. } => return self.watch_envoys().await,
             BalancerKind::AgentCheck { .. } => return self.watch_agent_checks().await,
@@ -220,7 +220,11 @@ impl BalancerSync {
                     POLL_INTERVAL
                 }
                 Err(SyncError::Fenced(reason)) => {
-                    debug!(balancer = self.name, why = reason, "not told");
+                    debug!(
+                        balancer = self.name,
+                        why = reason,
+                        "balancer sync skipped: leadership not confirmed"
+                    );
                     BACKOFF_MIN
                 }
                 Err(SyncError::Failed(_)) => {
@@ -234,7 +238,7 @@ impl BalancerSync {
             }
             self.record_result(&wanted.problems, result);
             tokio::time::sleep_until(started + min_interval).await;
-            // Cancel-safe: watch channels remember.
+            // Cancel-safe: watch channels keep their state.
             tokio::select! {
                 changed = self.services.changed() => if changed.is_err() { return },
                 () = tokio::time::sleep(pause) => {}
@@ -242,7 +246,7 @@ impl BalancerSync {
         }
     }
 
-    /// Watches what Envoys were seen to have. Their streams are answered elsewhere.
+    /// Tracks the observed state of this balancer's Envoys. Their xDS streams are served by `envoy::serve`.
     async fn watch_envoys(mut self) {
         let mut envoys = self.replica.xds_subscribers.changes();
         loop {
@@ -261,14 +265,14 @@ impl BalancerSync {
             self.replica.balancer_statuses.update(&self.name, |status| {
                 status.health = health;
                 status.observed_at = Some(Instant::now());
-                // While no Envoy is connected it is not known where clients are sent.
+                // While no Envoy is connected, it is unknown where traffic is routed.
                 let known = health != Health::Waiting;
                 status.routed = known.then(|| Arc::new(status::routed_pairs(&observation.outcome.servers)));
                 status.servers = observation.outcome.servers;
                 status.problems = observation.outcome.problems;
                 status.clients = observation.clients;
             });
-            // Cancel-safe: watch channels remember.
+            // Cancel-safe: watch channels keep their state.
             tokio::select! {
                 changed = self.services.changed() => if changed.is_err() { return },
                 changed = envoys.changed() => if changed.is_err() { return },
@@ -277,7 +281,7 @@ impl BalancerSync {
         }
     }
 
-    /// Watches agent checks: balancers ask the nodes, and the nodes report whom they told to drain.
+    /// Tracks agent checks: balancers poll the nodes, and the nodes report which drains the balancers have received.
     async fn watch_agent_checks(mut self) {
         let mut reports = self.replica.reports.changes();
         loop {
@@ -290,7 +294,7 @@ impl BalancerSync {
                 status.observed_at = Some(Instant::now());
                 status.routed = Some(Arc::new(routed));
             });
-            // Cancel-safe: watch channels remember.
+            // Cancel-safe: watch channels keep their state.
             tokio::select! {
                 changed = self.services.changed() => if changed.is_err() { return },
                 changed = reports.changed() => if changed.is_err() { return },
@@ -301,7 +305,7 @@ impl BalancerSync {
 
     async fn sync_once(&self, services: &[Service]) -> Result<SyncOutcome, SyncError> {
         fence(&self.replica, self.term).await.map_err(SyncError::Fenced)?;
-        // Whatever comes of this round, the balancer may send clients there from now on.
+        // Even if this sync fails, the balancer may route to the ready endpoints from now on.
         self.replica.balancer_statuses.update(&self.name, |status| {
             if let Some(routed) = &mut status.routed {
                 let ready = services.iter().flat_map(|service| {
@@ -345,7 +349,7 @@ impl BalancerSync {
                     false => Health::Drifting,
                 };
                 if previous.health != health {
-                    info!(balancer = self.name, ?health, problems = ?outcome.problems, "balancer seen");
+                    info!(balancer = self.name, ?health, problems = ?outcome.problems, "balancer health changed");
                 }
                 metrics::record_balancer_push(&self.name, outcome.changes, "ok");
                 let now = Instant::now();
@@ -364,7 +368,7 @@ impl BalancerSync {
             Err(SyncError::Fenced(_)) => metrics::record_balancer_push(&self.name, 1, "fenced"),
             Err(SyncError::Failed(reason)) => {
                 if previous.problems.first() != Some(&reason) {
-                    warn!(balancer = self.name, error = reason, "balancer not told");
+                    warn!(balancer = self.name, error = reason, "failed to sync balancer");
                 }
                 metrics::record_balancer_push(&self.name, 1, "error");
                 self.replica.balancer_statuses.update(&self.name, |status| {
@@ -377,24 +381,24 @@ impl BalancerSync {
     }
 }
 
-/// Makes sure that this node leads right now: a leader that was cut off does not learn of it by itself.
+/// Confirms with a quorum that this node is still the leader of `term`; a partitioned leader cannot detect this locally.
 pub(crate) async fn fence(replica: &Replica, term: u64) -> Result<(), String> {
     let in_control = || {
         let controller = replica.fleet.borrow().cluster.controller;
         replica.leader_term() == Some(term) && controller.term == term && controller.node == replica.me()
     };
     if !in_control() {
-        return Err(format!("term {term} is over"));
+        return Err(format!("term {term} has ended"));
     }
     match tokio::time::timeout(FENCE_TIMEOUT, replica.raft.ensure_linearizable()).await {
         Ok(Ok(_)) if in_control() => Ok(()),
-        Ok(Ok(_)) => Err(format!("term {term} is over")),
+        Ok(Ok(_)) => Err(format!("term {term} has ended")),
         Ok(Err(err)) => Err(err.to_string()),
         Err(_) => Err(format!("no quorum within {FENCE_TIMEOUT:?}")),
     }
 }
 
-/// The node that talks to a balancer; `None` if that is the leader, or every node.
+/// Returns the node that is configured to sync a balancer; `None` if the leader or every node handles it.
 pub(crate) fn sync_node(kind: &BalancerKind) -> Option<NodeId> {
     match kind {
         BalancerKind::Haproxy(haproxy) => haproxy.node,
@@ -403,7 +407,7 @@ pub(crate) fn sync_node(kind: &BalancerKind) -> Option<NodeId> {
     }
 }
 
-/// Whether the fleet sets the servers of a balancer, and observes them.
+/// Whether the fleet sets and observes a balancer's servers, as opposed to being polled by the balancer.
 pub(crate) fn is_managed(kind: &BalancerKind) -> bool {
     match kind {
         BalancerKind::Haproxy(_) | BalancerKind::Nginx { .. } | BalancerKind::Envoy { .. } => true,

@@ -1,8 +1,8 @@
-//! Tells the data plane the addresses of the fleet's load balancers, so that none of them is taken for one client
-//! with very many connections.
+//! Passes the addresses of the fleet's load balancers to the data plane, so that a load balancer is not mistaken for a
+//! single client with very many connections.
 //!
-//! These are the addresses where the fleet reaches its registered balancers, and those from which agent checks come.
-//! A balancer that sends from another address is named by `trusted_proxies` of a listener.
+//! These are the addresses at which the fleet manages its registered load balancers, and the source addresses of agent
+//! checks. A load balancer that connects from another address must be listed in a listener's `trusted_proxies`.
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
@@ -14,12 +14,13 @@ use tokio::{
 
 use crate::node::NodeContext;
 
-/// How often host names are resolved again, and the senders of agent checks are looked at.
+/// How often host names are resolved again and the source addresses of agent checks are refreshed.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
-/// How long resolving one name may take. A name that is not resolved by then is unknown until the next look.
+/// Timeout for resolving one host name. A name that times out is skipped until the next refresh.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Follows what the node serves, not its replica: balancers send traffic while the store is closed, too.
+/// Keeps the data plane's set of load balancer addresses up to date. It watches the served state instead of the
+/// replica, because load balancers also send traffic while the store is closed.
 pub(crate) async fn run(
     shared: NodeContext,
     mut served: watch::Receiver<LastKnownGood>,
@@ -31,7 +32,7 @@ pub(crate) async fn run(
     let mut last_balancers = None;
     replicas.mark_changed();
     loop {
-        // Cancel-safe: watch channels and intervals remember.
+        // Cancel-safe: watch channels and intervals lose no events.
         let is_due = tokio::select! {
             changed = served.changed() => changed.map(|()| false)?,
             changed = replicas.changed() => {
@@ -57,7 +58,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Host names or addresses, with or without a port, from which balancers may send to the node `me`.
+/// Returns the host names or addresses, with or without a port, from which load balancers may connect to the node `me`.
 fn hosts(fleet: &Fleet, me: NodeId) -> BTreeSet<String> {
     let node_address = |node: &NodeId| match *node == me {
         true => Some("127.0.0.1".to_owned()),

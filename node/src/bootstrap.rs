@@ -1,12 +1,13 @@
-//! Who makes the cluster when `cluster init` runs on several nodes that name each other in `[join]`.
+//! The bootstrap election: decides which node creates the cluster when `cluster init` runs on several nodes that list
+//! each other in `[join]`.
 //!
-//! Each draws a lot, and says so to the others before it makes anything. The lowest one makes the cluster; the others
-//! wait for it and join. Nobody waits for a node that does not answer: when it comes it finds a cluster, and
-//! joins.
+//! Each node picks a random ticket and sends it to the others before it creates anything. The node with the lowest
+//! ticket creates the cluster; the others wait for it and join. No node waits for one that never responded: when that
+//! one starts, it finds the cluster and joins.
 //!
-//! Two cannot both decide while either reaches the other. What a node has heard counts for [`TICKET_TTL`], and its answers
-//! let the one that asked decide for [`ROUND_MAX`]. So two clusters need a node that decides and is out of reach for the
-//! whole difference.
+//! Two nodes cannot both win while either can reach the other. A received ticket is valid for [`TICKET_TTL`], and a
+//! node may act on the replies of a round only within [`ROUND_MAX`]. So two clusters can only form if a winner is
+//! unreachable for the whole difference between the two.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,64 +28,65 @@ use crate::{
     server::error::ApiError,
 };
 
-/// How long one node may take to answer before it counts as silent.
+/// How long a node may take to reply before it counts as unreachable.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest round whose answers let this node make the cluster. In a longer one the process may have stood still.
+/// Maximum duration of a round whose replies allow this node to create the cluster. During a longer round the process
+/// may have been suspended.
 const ROUND_MAX: Duration = Duration::from_secs(3);
-/// How long a lot counts after its node last asked. That node may be about to make a cluster, or have made one, even if
-/// it does not answer now.
+/// How long a ticket stays valid after its node last sent it. That node may be about to create a cluster, or have
+/// created one, even if it does not respond now.
 const TICKET_TTL: Duration = Duration::from_secs(12);
-/// How long a node goes on answering that it makes the cluster, counted from its decision, if its client has gone. The
-/// store of the new cluster is created in this time.
+/// How long after its decision a node still replies that it is creating the cluster, if its client has disconnected.
+/// The store of the new cluster is created within this time.
 const DECISION_TTL: Duration = Duration::from_secs(10);
-/// How much later than on another node `cluster init` may come and still be answered as if both had come together.
+/// How long after `cluster init` on another node the same command on this node still counts as concurrent.
 const CONCURRENT_INIT_WINDOW: Duration = Duration::from_secs(60);
-/// Most nodes whose lots are remembered. Further nodes are answered, and forgotten.
+/// Maximum number of stored tickets. Further nodes get a reply, but their tickets are not stored.
 const RECEIVED_MAX: usize = 256;
-/// Time between two rounds of a node that waits.
+/// Delay between two rounds while this node waits for another one.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// How long `cluster init` waits for the cluster of another node to exist and to let this node in. After that the
-/// command fails, and the node joins by itself when it can.
+/// How long `cluster init` waits for another node's cluster to exist and to admit this node. After that the command
+/// fails, and the node joins in the background when it can.
 const INIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The lot of a node that wants to make a cluster.
+/// The random tie-breaker of a node that wants to create a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct BootstrapTicket {
-    /// Random number that the node drew. The node with the lowest one makes the cluster.
+    /// A random number. The node with the lowest one creates the cluster.
     pub(crate) number: u64,
-    /// The address of the node's cluster port, as others reach it.
+    /// The advertised address of the node's cluster port.
     pub(crate) address: String,
 }
 
-/// What a node says when it is asked.
+/// A node's reply to another node's ticket.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BootstrapReply {
-    /// Whether the node's cluster has the name that was asked for; `None` = the node belongs to no cluster.
+    /// Whether the node's cluster has the requested name; `None` if the node belongs to no cluster.
     pub(crate) name_matches: Option<bool>,
-    /// Whether the node is making a cluster now, whatever numbers others have drawn.
+    /// Whether the node is already creating a cluster, regardless of other tickets.
     pub(crate) decided: bool,
-    /// Lots of all nodes that want to make a cluster as far as the answering node knows, its own included.
+    /// All tickets that the replying node knows of, including its own.
     pub(crate) tickets: Vec<BootstrapTicket>,
 }
 
-/// The answers of one round, by the address that was asked; `None` = no answer came.
+/// The replies of one round, by address; `None` if the node did not reply.
 type Replies = BTreeMap<String, Option<BootstrapReply>>;
 
 #[derive(Debug, PartialEq, Eq)]
 enum NextStep {
-    /// Nobody else makes a cluster.
+    /// No other node is creating a cluster, so this one does.
     Create,
-    /// The node at `address` has a cluster already.
+    /// The node at `address` already belongs to a cluster.
     Join {
         address: String,
         name_matches: bool,
     },
-    /// The nodes at these addresses want to make a cluster as well, and have not been asked yet.
+    /// The nodes at these addresses also want to create a cluster, and have not been queried yet.
     Query(BTreeSet<String>),
     Wait,
 }
 
-/// Decides what this node does after a round. `heard` has the lots of the nodes that have asked it recently.
+/// Decides what this node does after a round. `received` has the tickets that other nodes sent to it recently.
 fn decide(me: &BootstrapTicket, replies: &Replies, received: &[BootstrapTicket]) -> NextStep {
     let responded = || replies.iter().filter_map(|(address, reply)| Some((address, reply.as_ref()?)));
     let existing = responded().find_map(|(address, reply)| Some((address.clone(), reply.name_matches?)));
@@ -101,23 +103,23 @@ fn decide(me: &BootstrapTicket, replies: &Replies, received: &[BootstrapTicket])
     if !unqueried.is_empty() {
         return NextStep::Query(unqueried);
     }
-    // One that was heard, and is silent now, may have decided before this node had a number.
+    // A node that sent a ticket but does not reply now may have decided before this node had a ticket.
     match others.iter().any(|other| replies[&other.address].is_none()) {
         true => NextStep::Wait,
         false => NextStep::Create,
     }
 }
 
-/// What this node knows of who makes a cluster.
+/// This node's view of the bootstrap election.
 #[derive(Debug, Default)]
 pub(crate) struct BootstrapElection(Mutex<BootstrapState>);
 
 #[derive(Debug, Default)]
 struct BootstrapState {
     own_ticket: Option<BootstrapTicket>,
-    /// When it was certain that this node makes the cluster.
+    /// When this node decided to create the cluster.
     decided: Option<Instant>,
-    /// Lots of the nodes that have asked, by address, each with the time when its node last asked.
+    /// The tickets received from other nodes, by address, each with the time when it was last received.
     received: BTreeMap<String, (BootstrapTicket, Instant)>,
 }
 
@@ -129,11 +131,11 @@ impl BootstrapState {
 }
 
 impl BootstrapElection {
-    /// Answers a node that wants to make a cluster, and remembers its lot `from`.
+    /// Stores the ticket of a node that wants to create a cluster, and returns the reply to it.
     pub(crate) fn handle_ticket(&self, from: BootstrapTicket) -> BootstrapReply {
         let mut state = self.state();
         if state.own_ticket.as_ref().is_some_and(|mine| mine.number == from.number) {
-            // `[join]` names this node, too.
+            // This node's own ticket: `[join]` lists this node too.
             return BootstrapReply::default();
         }
         let tickets = state.received_within(TICKET_TTL).into_iter().chain(state.own_ticket.clone()).collect();
@@ -146,8 +148,8 @@ impl BootstrapElection {
         BootstrapReply { name_matches: None, decided, tickets }
     }
 
-    /// Whether another node has asked lately and this node has made no cluster. If it is a member, it has then joined
-    /// the cluster that it was to make.
+    /// Whether another node sent a ticket recently and this node did not create a cluster. If this node is a member, it
+    /// has then joined the cluster of a concurrent `cluster init`.
     fn joined_concurrent_init(&self) -> bool {
         let state = self.state();
         state.decided.is_none() && !state.received_within(CONCURRENT_INIT_WINDOW).is_empty()
@@ -159,8 +161,8 @@ impl BootstrapElection {
         TicketGuard(self)
     }
 
-    /// Decides the next step from the answers of the round that started at `began` and from the lots heard meanwhile,
-    /// and records a decision to make the cluster.
+    /// Decides the next step from the replies of the round that began at `started` and from the tickets received
+    /// meanwhile. Records a decision to create the cluster.
     fn decide(&self, me: &BootstrapTicket, started: Instant, replies: &Replies) -> NextStep {
         let mut state = self.state();
         match decide(me, replies, &state.received_within(TICKET_TTL)) {
@@ -178,7 +180,7 @@ impl BootstrapElection {
     }
 }
 
-/// Guard that keeps this node's lot in the draw until it is dropped, which also happens when the client goes away.
+/// Keeps this node's ticket in the election until dropped, which also happens when the client disconnects.
 struct TicketGuard<'a>(&'a BootstrapElection);
 
 impl Drop for TicketGuard<'_> {
@@ -189,7 +191,7 @@ impl Drop for TicketGuard<'_> {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Decision {
-    /// This node makes the cluster. `silent` has the addresses that did not answer.
+    /// This node creates the cluster. `unreachable` has the addresses that did not reply.
     Create {
         unreachable: Vec<String>,
     },
@@ -199,7 +201,7 @@ enum Decision {
     },
 }
 
-/// Asks all known nodes at once, round after round, until it is certain which node makes the cluster.
+/// Queries all known nodes concurrently, in rounds, until it is certain which node creates the cluster.
 async fn run_rounds<F: Future<Output = Option<BootstrapReply>>>(
     election: &BootstrapElection,
     me: &BootstrapTicket,
@@ -224,15 +226,15 @@ async fn run_rounds<F: Future<Output = Option<BootstrapReply>>>(
     }
 }
 
-/// How `cluster init` ended.
+/// The result of a successful `cluster init`.
 pub(crate) enum InitOutcome {
-    /// This node has made the cluster. These addresses of `[join]` did not answer.
+    /// This node created the cluster. `unreachable` has the addresses in `[join]` that did not reply.
     Created { identity: Identity, credentials: BootstrapResult, unreachable: Vec<String> },
-    /// Another node has made the cluster, and this node has joined it.
+    /// Another node created the cluster, and this node joined it.
     Joined(Identity),
 }
 
-/// Makes a cluster, or joins the one that another node makes at the same time.
+/// Creates a cluster, or joins the one that another node creates concurrently.
 pub(crate) async fn init(
     shared: &NodeContext,
     name: String,
@@ -246,7 +248,7 @@ pub(crate) async fn init(
     }
     let mut unreachable = Vec::new();
     let me = BootstrapTicket { number: rand::random(), address: shared.config.cluster_advertise.clone() };
-    // Until this node is done: others wait for it.
+    // Held until this function returns, so that other nodes wait for this one.
     let _guard = (!skip_election).then(|| shared.bootstrap.register(&me));
     if !skip_election {
         match tokio::time::timeout(INIT_TIMEOUT, run_election(shared, &me, &name)).await {
@@ -262,7 +264,7 @@ pub(crate) async fn init(
 }
 
 const INIT_TIMEOUT_MESSAGE: &str =
-    "another node makes the cluster, and is not done; this one joins it by itself as soon as it can";
+    "another node is still creating the cluster; this node will join it automatically";
 
 enum ElectionOutcome {
     Won { unreachable: Vec<String> },
@@ -292,7 +294,7 @@ async fn run_election(
                     .await
                     {
                         Ok(identity) => return Ok(ElectionOutcome::Joined(identity)),
-                        // The cluster has no leader yet, or this node has just joined by itself: see below.
+                        // The cluster has no leader yet, or this node has just joined in the background (handled below).
                         Err(ApiError::JoinFailed(_) | ApiError::AlreadyInCluster { .. }) => {
                             tokio::time::sleep(RETRY_INTERVAL).await;
                         }
@@ -302,10 +304,10 @@ async fn run_election(
             }
         }
     };
-    // Cancel-safe: what was handed to the node is done by it, and then there is a replica.
+    // Cancel-safe: the node completes a request that it has received, and then there is a replica.
     tokio::select! {
         outcome = outcome => outcome,
-        // The node has joined by itself meanwhile.
+        // The node has joined in the background meanwhile.
         Ok(replica) = replica.wait_for(Option::is_some) => {
             let identity = replica.as_ref().map(|replica| replica.identity.clone());
             identity.map(ElectionOutcome::Joined).ok_or(ApiError::NoCluster)
@@ -313,19 +315,20 @@ async fn run_election(
     }
 }
 
-/// Hands a request to the node, which serves one at a time.
+/// Sends a request to the node's main loop, which handles one at a time, and waits for the result.
 pub(crate) async fn send_membership_request<T>(
     shared: &NodeContext,
     request: impl FnOnce(oneshot::Sender<Result<T, ApiError>>) -> MembershipRequest,
 ) -> Result<T, ApiError> {
     let (reply, response) = oneshot::channel();
-    let stopping = || ApiError::Stopping("it takes no requests".to_owned());
+    let stopping = || ApiError::Stopping("it no longer accepts requests".to_owned());
     shared.requests.send(request(reply)).await.map_err(|_| stopping())?;
     response.await.map_err(|_| stopping())?
 }
 
 async fn send_ticket(address: &str, me: &BootstrapTicket, name: &str) -> Result<BootstrapReply, Status> {
-    let channel = peer::channel(address).map_err(|_| Status::invalid_argument("not host:port"))?;
+    let channel = peer::channel(address)
+        .map_err(|_| Status::invalid_argument("invalid address: expected host:port"))?;
     let ticket = v1::Lot { number: me.number, address: me.address.clone() };
     let request = v1::DrawRequest { lot: Some(ticket), name: name.to_owned() };
     match ClusterClient::new(channel.clone()).draw(request).await {
@@ -335,7 +338,7 @@ async fn send_ticket(address: &str, me: &BootstrapTicket, name: &str) -> Result<
                 tickets.into_iter().map(|v1::Lot { number, address }| BootstrapTicket { number, address });
             Ok(BootstrapReply { name_matches, decided, tickets: tickets.collect() })
         }
-        // A version that draws no lots: it has a cluster, or none.
+        // An older version without the bootstrap election: only check whether it belongs to a cluster.
         Err(status) if status.code() == Code::Unimplemented => {
             let status = FleetClient::new(channel).cluster_status(v1::ClusterStatusRequest {}).await;
             let name_matches = status.ok().map(|status| status.into_inner().name == name);

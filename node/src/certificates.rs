@@ -28,28 +28,29 @@ pub(crate) use desired::{
 pub(crate) use manager::run;
 use usage::Catalog;
 
-/// Most hosts that a warning about missing certificates names.
+/// Maximum number of hosts listed in a warning about missing certificates.
 const HOSTS_LISTED_MAX: usize = 5;
-/// A chain with its key has a few KiB.
+/// Maximum size of an imported chain or key, in bytes. A typical chain with its key is a few KiB.
 const PEM_BYTES_MAX: usize = 256 << 10;
-/// The name of its file has one letter and an ending more, and a file system takes 255 bytes.
+/// Maximum length of a certificate name, in bytes. Its file name adds one character and an extension, and file systems
+/// allow 255 bytes.
 const NAME_BYTES_MAX: usize = 250;
 
-/// An import that may be proposed.
+/// A validated certificate import, ready to be proposed to Raft.
 pub(crate) struct Import {
     pub(crate) name: String,
     pub(crate) change: Change,
     pub(crate) warnings: Vec<String>,
 }
 
-/// An order that has failed, and is being retried.
+/// An ACME order that has failed and is being retried.
 pub(crate) struct FailingOrder<'a> {
     pub(crate) host: &'a str,
     pub(crate) problem: &'a str,
     pub(crate) is_renewal: bool,
 }
 
-/// The time in seconds since 1970, as certificates state it.
+/// Returns the wall-clock time in seconds since the Unix epoch, the unit of certificate validity dates.
 pub(crate) fn now() -> i64 {
     i64::try_from(clock::now().0 / 1000).unwrap_or(i64::MAX)
 }
@@ -58,7 +59,9 @@ fn timestamp(seconds: i64) -> Timestamp {
     Timestamp(u64::try_from(seconds).unwrap_or(0).saturating_mul(1000))
 }
 
-/// `authorize` gets the name and the hosts of the certificate, before any check whose error may name other apps.
+/// Validates a certificate import and builds the change that stores it.
+///
+/// `authorize` is called with the certificate's name and hosts before any check whose error may reveal other apps.
 pub(crate) fn import<T>(
     fleet: &Fleet,
     request: v1::ImportCertificateRequest,
@@ -69,7 +72,7 @@ pub(crate) fn import<T>(
     check_name(&name)?;
     if chain.len().max(key.len()) > PEM_BYTES_MAX {
         return Err(invalid_argument(&format!(
-            "a certificate with its chain has at most {PEM_BYTES_MAX} bytes"
+            "the certificate chain or key is larger than {PEM_BYTES_MAX} bytes"
         )));
     }
     let key = if key.is_empty() { chain.clone() } else { key };
@@ -91,7 +94,8 @@ pub(crate) fn import<T>(
     Ok((Import { name, change, warnings }, authorized))
 }
 
-/// Returns a name as certificates are stored under it: an IPv6 address in its canonical form, without brackets.
+/// Returns the name under which a certificate is stored. IPv6 addresses are canonicalized and lose their brackets;
+/// other names are unchanged.
 fn canonical_name(name: &str) -> String {
     let bare = name.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(name);
     bare.parse::<Ipv6Addr>().map_or_else(|_| name.to_owned(), |address| address.to_canonical().to_string())
@@ -109,14 +113,14 @@ fn check_name(name: &str) -> Result<(), Status> {
         || !host.bytes().all(is_allowed)
     {
         return Err(invalid_argument(
-            "the name of a certificate has letters, digits, `-`, `_` and `.`, begins with none of the last, and may have \
-             `*.` in front; or it is an IPv6 address",
+            "invalid certificate name: use letters, digits, `-`, `_` and `.` (no leading `.`) with an optional `*.` \
+             prefix, or an IPv6 address",
         ));
     }
     Ok(())
 }
 
-/// The change that removes a certificate, unless apps use it.
+/// Builds the change that removes a certificate. Fails if an app uses the certificate, unless `force` is set.
 pub(crate) fn remove(fleet: &Fleet, name: &str, force: bool) -> Result<Change, Status> {
     let name = &canonical_name(name);
     fleet.certificates.get(name).ok_or_else(|| not_found(name))?;
@@ -128,26 +132,26 @@ pub(crate) fn remove(fleet: &Fleet, name: &str, force: bool) -> Result<Change, S
             Code::FailedPrecondition,
             &format!("certificate {name} is used by {}", apps.join(", ")),
             "E0613",
-            "import another one under the same name, or remove it all the same with --force",
+            "import a replacement under the same name, or use --force to remove it anyway",
         ));
     }
     Ok(Change::Certificate(CertificateChange::Remove { name: name.to_owned() }))
 }
 
-/// PEM of the fleet's own authority.
+/// Returns the root certificate of the fleet's internal CA, as PEM.
 pub(crate) fn root_certificate(fleet: &Fleet) -> Result<String, Status> {
     let root = fleet.root.as_ref().map(|root| root.certificate.clone());
     root.ok_or_else(|| {
         status(
             Code::NotFound,
-            "the fleet has no authority of its own yet",
+            "the fleet has no internal CA yet",
             "E0613",
-            "the first app with `tls = { internal = true }` makes it",
+            "it is created for the first app with `tls = { internal = true }`",
         )
     })
 }
 
-/// The change that orders a new certificate in place of one that is good.
+/// Builds the change that forces the renewal of a certificate, even if it is not due.
 pub(crate) fn renew(fleet: &Fleet, name: &str) -> Result<Change, Status> {
     let name = &canonical_name(name);
     let is_desired = desired::for_fleet(fleet).iter().any(|(host, _)| host == name);
@@ -156,7 +160,8 @@ pub(crate) fn renew(fleet: &Fleet, name: &str) -> Result<Change, Status> {
             Code::FailedPrecondition,
             &format!("certificate {name} was imported, so the fleet cannot renew it"),
             "E0613",
-            "bring the next one with `flotilla cert import`, or have the fleet order one with `flotilla cert remove --force`",
+            "import a replacement with `flotilla cert import`, or run `flotilla cert remove --force` so that the \
+             fleet orders one",
         )),
         _ if is_desired => {
             let renewal = OrderChange::Ask { host: name.to_owned() };
@@ -166,14 +171,14 @@ pub(crate) fn renew(fleet: &Fleet, name: &str) -> Result<Change, Status> {
     }
 }
 
-/// The change that names the authority. `settings`: what `[acme]` says, as JSON.
+/// Builds the change that sets the ACME issuer. `settings` is the `[acme]` section as JSON.
 pub(crate) fn set_issuer(fleet: &Fleet, settings: &[u8]) -> Result<Change, Status> {
     let settings: Acme =
         serde_json::from_slice(settings).map_err(|error| invalid_argument(&error.to_string()))?;
     if let Some((field, reason, _)) = settings.find_error() {
         return Err(invalid_argument(&format!("acme.{field}: {reason}")));
     }
-    // Nothing is sealed yet, but an account will be.
+    // Fail early if secrets cannot be sealed: the ACME account will have to be.
     security::seal(fleet, &[], "certificates")?;
     let is_other_ca =
         fleet.issuer.as_ref().is_some_and(|before| before.settings.directory != settings.directory);
@@ -184,12 +189,12 @@ pub(crate) fn set_issuer(fleet: &Fleet, settings: &[u8]) -> Result<Change, Statu
     Ok(Change::Certificate(CertificateChange::Order(change)))
 }
 
-/// Checks `content` for the secret `name`, in each role in which the ACME settings use it. The error names the role.
+/// Validates `content` for every use that the ACME settings make of the secret `name`. The error says which use failed.
 pub(crate) fn check_secret(settings: &Acme, name: &str, content: &[u8]) -> Result<(), String> {
     let is_named = |file: &str| file.strip_prefix(security::PREFIX) == Some(name);
     if is_named(&settings.ca) {
         certificate::client(Some(content.to_vec()))
-            .map_err(|reason| format!("as the CA of the directory: {reason}"))?;
+            .map_err(|reason| format!("as the CA bundle for the ACME server: {reason}"))?;
     }
     if settings.external_account.as_ref().is_some_and(|account| is_named(&account.key)) {
         acme::mac_key(content).ok_or("as the key of the external account: it is not base64url")?;
@@ -197,7 +202,7 @@ pub(crate) fn check_secret(settings: &Acme, name: &str, content: &[u8]) -> Resul
     Ok(())
 }
 
-/// Refuses an app that needs a certificate which nobody can order.
+/// Rejects an app that needs a certificate which the fleet cannot obtain.
 pub(crate) fn check_app(fleet: &Fleet, spec: &AppSpec) -> Result<(), Status> {
     if first_missing(fleet, spec).is_none() {
         return Ok(());
@@ -207,15 +212,15 @@ pub(crate) fn check_app(fleet: &Fleet, spec: &AppSpec) -> Result<(), Status> {
     match (&fleet.issuer, to_order) {
         (None, Some((host, _))) => Err(status(
             Code::FailedPrecondition,
-            &format!("nobody has said where a certificate for {host} is to be ordered"),
+            &format!("no ACME server is configured to issue a certificate for {host}"),
             "E0613",
-            "write `[acme]` with `terms_agreed = true` into the file, above the apps",
+            "add an `[acme]` section with `terms_agreed = true` to the spec file, above the apps",
         )),
         (Some(_), _) | (None, None) => Ok(()),
     }
 }
 
-/// Says which hosts of an app have no certificate yet; `None` if all have one.
+/// Returns a warning that lists the app's hosts without a certificate, or `None` if all hosts have one.
 pub(crate) fn missing_certificates_warning(fleet: &Fleet, spec: &AppSpec) -> Option<String> {
     let hosts: Vec<_> = desired::without_certificate(fleet, spec).collect();
     let (first, origin) = hosts.first()?;
@@ -240,7 +245,7 @@ pub(crate) fn failing_orders(fleet: &Fleet) -> impl Iterator<Item = FailingOrder
     })
 }
 
-/// Lists the certificates, those that are on their way, and what each host is served with.
+/// Lists the stored certificates, the pending orders, and the certificate selected for each host.
 pub(crate) fn list(
     fleet: &Fleet,
     visibility: &Visibility,
@@ -290,7 +295,7 @@ fn list_all(
     Ok(v1::ListCertificatesReply { certificates, hosts: hosts.collect() })
 }
 
-/// `entry` is `None` for a certificate that is on its way.
+/// Converts a certificate to its API message. `entry` is `None` if the certificate has not been issued yet.
 fn to_pb(fleet: &Fleet, name: &str, entry: Option<&Entry>) -> v1::Certificate {
     let info = entry.map(|entry| entry.facts.clone());
     let info = info.unwrap_or_else(|| certificate::CertificateInfo {
@@ -317,7 +322,7 @@ fn to_pb(fleet: &Fleet, name: &str, entry: Option<&Entry>) -> v1::Certificate {
 }
 
 fn not_found(name: &str) -> Status {
-    let help = "`flotilla cert list` shows those of the fleet; files on nodes are not among them";
+    let help = "see `flotilla cert list`; it does not include certificate files on nodes";
     status(Code::NotFound, &format!("there is no certificate {name}"), "E0613", help)
 }
 

@@ -1,7 +1,7 @@
-//! Checks a node file and the machine that it is for, before a node runs with it: `flotilla node check`.
+//! `flotilla node check`: validates a node's config file against the local host before the node is started.
 //!
-//! Everything that is wrong is reported at once, and nothing is changed: no directory is made, and ports are only
-//! checked for whether they can be had.
+//! All problems are reported at once, and nothing is modified: no directory is created, and ports are only bound
+//! briefly to test that they are available.
 
 use std::{
     fs, io,
@@ -16,16 +16,16 @@ use nix::unistd::{AccessFlags, access};
 
 use crate::config::{Config, ConfigFile, Problems};
 
-/// Most mistakes that are reported. A file with more is something else than a node file.
+/// Maximum number of parse errors reported. A file with more is probably not a node config.
 const PARSE_ERRORS_MAX: usize = 50;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CheckReport {
-    /// The main settings in a line; empty if the file cannot be read.
+    /// One-line summary of the main settings; empty if the file cannot be read.
     pub summary: String,
-    /// Mistakes that keep the node from running, or from running as it is meant to.
+    /// Errors that prevent the node from starting or from running as intended.
     pub problems: Vec<String>,
-    /// Facts worth knowing that are no mistakes.
+    /// Informational findings that are not errors.
     pub notes: Vec<String>,
 }
 
@@ -53,27 +53,27 @@ pub fn check(path: &Path) -> CheckReport {
     dirs.extend(config.probe_commands.as_ref().map(|commands| ("[probes] commands", commands)));
     for (setting, dir) in dirs {
         if !dir.is_dir() {
-            report.problems.push(format!("{setting} = {dir:?}: there is no such folder"));
+            report.problems.push(format!("{setting} = {dir:?}: no such directory"));
         }
     }
     if let Some(nginx) = config.nginx.filter(|_| has_nginx) {
         for (setting, file) in [("program", &nginx.program), ("config", &nginx.config)] {
             if !file.is_file() {
-                report.problems.push(format!("[nginx] {setting} = {file:?}: there is no such file"));
+                report.problems.push(format!("[nginx] {setting} = {file:?}: no such file"));
             }
         }
     }
     report
 }
 
-/// Parses the file. Each mistake is reported and blanked out, so that the next one is found too. `None` if the file
-/// cannot be used at all.
+/// Parses the config file. Each error is reported and its lines are blanked out, so that the next error is found too.
+/// Returns `None` if the file is unusable.
 fn parse(path: &Path, problems: &mut Vec<String>) -> Option<ConfigFile> {
     let name = path.display();
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
         Err(err) => {
-            problems.push(format!("read {name}: {err}"));
+            problems.push(format!("failed to read {name}: {err}"));
             return None;
         }
     };
@@ -102,8 +102,7 @@ fn parse(path: &Path, problems: &mut Vec<String>) -> Option<ConfigFile> {
     None
 }
 
-/// Blanks out the lines of a mistake and leaves all others where they are. Returns false if there was nothing to
-/// blank out.
+/// Replaces the lines covered by `span` with spaces, preserving line numbers. Returns false if they were already blank.
 fn blank_out_lines(text: &mut String, span: &Range<usize>) -> bool {
     let begin = text.get(..span.start).and_then(|before| before.rfind('\n')).map_or(0, |at| at + 1);
     let end = text.get(span.end..).and_then(|after| after.find('\n')).map_or(text.len(), |at| span.end + at);
@@ -113,36 +112,36 @@ fn blank_out_lines(text: &mut String, span: &Range<usize>) -> bool {
     true
 }
 
-/// Checks the data directory. Returns whether a node runs with it.
+/// Checks the data directory. Returns whether a running node is using it.
 fn check_data_dir(config: &Config, report: &mut CheckReport) -> bool {
     let dir = &config.data_dir;
-    // The node makes the directory when it starts, so the nearest folder that exists counts.
+    // The node creates the directory at startup, so check the nearest existing ancestor.
     let nearest = dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
     let permissions = AccessFlags::W_OK | AccessFlags::X_OK;
     if !nearest.is_dir() {
-        report.problems.push(format!("data_dir = {dir:?}: {} is no folder", nearest.display()));
+        report.problems.push(format!("data_dir = {dir:?}: {} is not a directory", nearest.display()));
     } else if access(nearest, permissions).is_err() {
         report
             .problems
-            .push(format!("data_dir = {dir:?}: who runs this may not write to {}", nearest.display()));
+            .push(format!("data_dir = {dir:?}: {} is not writable by the current user", nearest.display()));
     } else if let Some(free) = free_bytes(nearest).filter(|free| *free < config.free_space_min_bytes) {
         let needed = config.free_space_min_bytes;
-        let detail = format!("{free} bytes are free, and changes are refused below {needed}");
+        let detail = format!("only {free} bytes are free; changes are rejected below {needed}");
         report.problems.push(format!("data_dir = {dir:?}: {detail} ([limits] free_space_min_bytes)"));
     }
     match Store::read_identity(dir) {
-        // That has been said.
+        // Already reported above.
         Err(_) if !nearest.is_dir() => {}
         Ok(Some(identity)) => {
             let (node, cluster) = (&identity.node_name, &identity.cluster_name);
-            report.notes.push(format!("{} is that of node {node} in cluster {cluster}", dir.display()));
+            report.notes.push(format!("{} belongs to node {node} of cluster {cluster}", dir.display()));
         }
         Ok(None) => {}
         Err(err) => report.problems.push(format!("data_dir = {dir:?}: {err}")),
     }
     let is_running = Store::is_open(dir);
     if is_running {
-        report.notes.push("a node runs with this data directory, so its ports were not tried".to_owned());
+        report.notes.push("a running node uses this data directory; its ports were not checked".to_owned());
     }
     is_running
 }
@@ -152,10 +151,10 @@ fn check_addresses(config: &Config, is_running: bool, problems: &mut Vec<String>
     let ips_overlap =
         cluster.ip() == admin.ip() || cluster.ip().is_unspecified() || admin.ip().is_unspecified();
     if cluster.port() == admin.port() && ips_overlap {
-        problems.push(format!("[cluster] listen and [admin] listen both want port {}", cluster.port()));
+        problems.push(format!("[cluster] listen and [admin] listen both use port {}", cluster.port()));
     }
     for (setting, address) in [("[cluster] listen", cluster), ("[admin] listen", admin)] {
-        // A free port at the same address tells whether the machine has that address.
+        // A running node holds its ports, so bind port 0 to test only that the address is local.
         let bind_address = if is_running { SocketAddr::new(address.ip(), 0) } else { address };
         if let Err(err) = TcpListener::bind(bind_address) {
             problems.push(format!("{setting} = \"{address}\": {}", describe_bind_error(&err, address)));
@@ -170,8 +169,8 @@ fn check_addresses(config: &Config, is_running: bool, problems: &mut Vec<String>
     for member in &config.join {
         if let Err(err) = member.to_socket_addrs() {
             let reason = match err.kind() {
-                io::ErrorKind::InvalidInput => "host:port is expected".to_owned(),
-                _ => format!("it does not resolve here: {err}"),
+                io::ErrorKind::InvalidInput => "expected host:port".to_owned(),
+                _ => format!("failed to resolve the address: {err}"),
             };
             problems.push(format!("[join] addresses: \"{member}\": {reason}"));
         }
@@ -181,8 +180,8 @@ fn check_addresses(config: &Config, is_running: bool, problems: &mut Vec<String>
 fn describe_bind_error(err: &io::Error, address: SocketAddr) -> String {
     match err.kind() {
         io::ErrorKind::AddrNotAvailable => format!("this machine has no address {}", address.ip()),
-        io::ErrorKind::AddrInUse => format!("another program listens on port {}", address.port()),
-        io::ErrorKind::PermissionDenied => format!("who runs this may not have port {}", address.port()),
+        io::ErrorKind::AddrInUse => format!("port {} is already in use", address.port()),
+        io::ErrorKind::PermissionDenied => format!("permission denied to bind port {}", address.port()),
         _ => err.to_string(),
     }
 }
@@ -205,7 +204,7 @@ mod tests {
         let mut report = check(&path);
         let here = format!("{}/", dir.path().display());
         report.problems.iter_mut().for_each(|problem| *problem = problem.replace(&here, ""));
-        assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "nothing was made");
+        assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "the check must not create files");
         report
     }
 
@@ -231,12 +230,12 @@ mod tests {
         let expected = [
             "node.toml:1:1: unknown field `nme`",
             "node.toml:3:10: invalid type: string \"much\"",
-            "name = \"n 1\": a node's name has 1 to 63 letters",
-            "data_dir = \"/dev/null/data\": /dev/null is no folder",
-            &format!("another program listens on port {taken}"),
+            "name = \"n 1\": must consist of 1 to 63 letters",
+            "data_dir = \"/dev/null/data\": /dev/null is not a directory",
+            &format!("port {taken} is already in use"),
             "this machine has no address 192.0.2.1",
             "[join] addresses: \"127.0.0.1:http\": ",
-            "[probes] commands = \"/nowhere\": there is no such folder",
+            "[probes] commands = \"/nowhere\": no such directory",
         ];
         for message in expected {
             assert!(

@@ -1,7 +1,7 @@
-//! The two clocks of a node, read only here; everything else gets the time as an argument.
+//! A node's two clocks. They are read only here; all other code takes the time as an argument.
 //!
-//! Durations are measured by [`FleetClock`]: bakes, deadlines, drains, cooldowns. No wall clock moves it, neither the
-//! leader's own nor that of the leader before. The time of day is for people, and for certificates.
+//! [`FleetClock`] measures durations: bakes, deadlines, drains and cooldowns. Wall-clock changes do not affect it, on
+//! the current leader or on a previous one. Wall-clock time is used only for display and for certificates.
 
 use std::{
     sync::{Mutex, PoisonError},
@@ -11,28 +11,29 @@ use std::{
 use flotilla_raft_store::{Timestamp, WallClockOffset};
 use tokio::time::Instant;
 
-/// Largest difference between the clocks of two leaders that they do not correct.
+/// Maximum wall-clock skew between two leaders for which the stored offset is not corrected.
 const WALL_CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
 
-/// The time of day on this machine, which may jump and be wrong. Durations are measured by `Replica::now`.
+/// Returns this machine's wall-clock time, which may jump or be wrong. Use `Replica::now` to measure durations.
 #[allow(clippy::disallowed_methods, reason = "the one place that reads the wall clock")]
 pub(crate) fn now() -> Timestamp {
     let since_epoch = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     Timestamp(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// Whether people would be told a wrong time of day with the offset `told`.
+/// Whether the stored wall-clock offset `current` differs from the measured one, `actual`, by more than the tolerance.
 pub(crate) fn needs_correction(current: WallClockOffset, actual: WallClockOffset) -> bool {
     u128::from(current.0.abs_diff(actual.0)) > WALL_CLOCK_TOLERANCE.as_millis()
 }
 
-/// This node's view of the clock that the fleet shares: the newest time stamp of an applied log entry, plus what has
-/// passed since on this node's monotonic clock.
+/// This node's view of the fleet-wide monotonic clock: the newest timestamp of an applied log entry, plus the time
+/// elapsed since then on the local monotonic clock.
 ///
-/// So a new leader goes on where the last one was, to within the delay of an entry. The clock starts as the time of
-/// day of the first leader, because that is what versions without it stamp: beside one of them nothing jumps as long
-/// as the clocks of the machines agree. It falls behind the time of day only while no node runs: a fleet that stood
-/// still for a week finds its drains and bakes as they were. [`WallClockOffset`] tells people the difference.
+/// A new leader therefore continues from the previous leader's time, to within the replication delay of one entry. The
+/// clock starts at the first leader's wall-clock time, because older versions stamp entries with that: in a
+/// mixed-version cluster nothing jumps as long as the machines' clocks agree. It falls behind wall-clock time only
+/// while no node is running, so drains and bakes do not advance while the whole fleet is down. [`WallClockOffset`] converts
+/// it to wall-clock time for display.
 pub(crate) struct FleetClock {
     anchor: Mutex<Option<Anchor>>,
     wall: Box<dyn Fn() -> Timestamp + Send + Sync>,
@@ -52,12 +53,13 @@ impl Anchor {
 }
 
 impl FleetClock {
-    /// `wall`: the time of day.
+    /// Creates a clock. `wall` returns the wall-clock time.
     pub(crate) fn new(wall: impl Fn() -> Timestamp + Send + Sync + 'static) -> Self {
         Self { anchor: Mutex::default(), wall: Box::new(wall) }
     }
 
-    /// Moves the clock on to `time`, the time of a fleet that has just been applied; zero before there is one.
+    /// Advances the clock to `time`, the timestamp of the last applied state (zero if there is none yet). Never moves
+    /// it backwards.
     pub(crate) fn advance_to(&self, time: Timestamp) {
         let mut anchor = self.anchor.lock().unwrap_or_else(PoisonError::into_inner);
         if time > anchor.map_or(Timestamp(0), Anchor::now) {
@@ -65,13 +67,13 @@ impl FleetClock {
         }
     }
 
-    /// Time on the fleet's clock; the time of day until there is a fleet.
+    /// Returns the fleet time, or the wall-clock time until a state has been applied.
     pub(crate) fn now(&self) -> Timestamp {
         let anchor = *self.anchor.lock().unwrap_or_else(PoisonError::into_inner);
         anchor.map_or_else(&self.wall, Anchor::now)
     }
 
-    /// What makes the time of day of the fleet's clock.
+    /// Returns the offset that converts fleet time to wall-clock time.
     pub(crate) fn day_offset(&self) -> WallClockOffset {
         WallClockOffset::between(self.now(), (self.wall)())
     }
@@ -85,17 +87,17 @@ mod tests {
     async fn a_new_leader_continues_from_the_time_of_the_previous_one() {
         let (first, second) = (FleetClock::new(now), FleetClock::new(now));
         let initial = first.now();
-        assert!(initial > Timestamp(1_700_000_000_000), "{initial:?} is no time of day");
+        assert!(initial > Timestamp(1_700_000_000_000), "{initial:?} is not a wall-clock time");
         for clock in [&first, &second] {
             clock.advance_to(Timestamp(1_000));
         }
         tokio::time::advance(Duration::from_secs(60)).await;
         assert_eq!((first.now(), second.now()), (Timestamp(61_000), Timestamp(61_000)));
 
-        // An entry that comes late moves nothing back.
+        // A delayed entry does not move the clock backwards.
         second.advance_to(Timestamp(59_000));
         assert_eq!(second.now(), Timestamp(61_000));
-        // An entry of a leader whose clock was ahead moves it on.
+        // An entry from a leader whose clock was ahead advances the clock.
         second.advance_to(Timestamp(70_000));
         tokio::time::advance(Duration::from_secs(1)).await;
         assert_eq!(second.now(), Timestamp(71_000));

@@ -1,4 +1,5 @@
-//! Settings of a node: [`ConfigFile`] is `node.toml` as it was typed, [`Config`] is what it means.
+//! Node configuration: [`ConfigFile`] is `node.toml` as written, and [`Config`] is the validated result with defaults
+//! applied.
 
 use std::{
     collections::BTreeMap,
@@ -27,7 +28,7 @@ pub use metrics::MetricsSection;
 pub use otlp::{OtlpConfig, OtlpProtocol, OtlpSection};
 pub use regions::{OtherRegion, RegionSection};
 
-/// Port of a node for other nodes and the command line, where nobody says another one.
+/// Default port on which a node listens for other nodes and the CLI.
 const CLUSTER_PORT: u16 = 7400;
 
 /// The content of `node.toml`. Every field is optional, so that flags and environment can fill in what the file
@@ -41,7 +42,7 @@ pub struct ConfigFile {
     pub labels: BTreeMap<String, String>,
     /// The node's share of apps and ports, in percent of a normal node. Default: 100.
     pub weight: Option<u32>,
-    /// Directory where the node keeps what the cluster agreed on. Default: `/var/lib/flotilla`.
+    /// Directory for the node's Raft log and state. Default: `/var/lib/flotilla`.
     pub data_dir: Option<PathBuf>,
     pub cluster: ClusterSection,
     pub admin: AdminSection,
@@ -59,7 +60,7 @@ pub struct ConfigFile {
     pub regions: BTreeMap<String, RegionSection>,
 }
 
-/// `[cluster]`: the port for people and other nodes.
+/// `[cluster]`: the port for the CLI and other nodes.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ClusterSection {
@@ -67,22 +68,22 @@ pub struct ClusterSection {
     pub listen: Option<String>,
     /// `host:port` that other nodes dial. Default: `listen`; needed when that is a wildcard.
     pub advertise: Option<String>,
-    /// How long a node may be silent before it is given up: other nodes then take its apps and its vote until it
-    /// returns. The leader's setting counts. Default: 1 minute.
+    /// How long a node may be unreachable before it is considered lost. Its apps and its vote then move to other nodes
+    /// until it returns. The leader's setting applies. Default: 1 minute.
     #[serde(with = "duration")]
     pub lost_after: Option<Duration>,
 }
 
-/// `[admin]`: the HTTP port for health checks, metrics, the dashboard and programs.
+/// `[admin]`: the HTTP port for health checks, metrics, the dashboard and the HTTP API.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AdminSection {
     /// `host:port` to listen on, or `:port` for every address of the node. Default: `127.0.0.1:7401`.
     pub listen: Option<String>,
-    /// Whether whoever reaches the port may see the dashboard and everything that viewers see. Default: only who has a token,
-    /// and the node's own user on its machine.
+    /// Whether unauthenticated clients get the viewer role, including access to the dashboard. By default, only clients
+    /// with a token and the node's own OS user on the local machine have access.
     pub public: bool,
-    /// Name of a certificate of the fleet, as `flotilla cert list` shows it. With it the port serves HTTPS beside HTTP.
+    /// Name of a fleet certificate, as shown by `flotilla cert list`. If set, the port serves HTTPS in addition to HTTP.
     pub certificate: Option<String>,
 }
 
@@ -90,9 +91,9 @@ pub struct AdminSection {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct JoinSection {
-    /// `host:port` of members that the node asks to let it in, and looks for at every start.
+    /// `host:port` of members to send the join request to. They are also contacted at every start.
     pub addresses: Vec<String>,
-    /// What `flotilla cluster token create` has printed, for a closed cluster.
+    /// File with the join token from `flotilla cluster token create`, for a cluster secured with mTLS.
     pub token_file: Option<PathBuf>,
 }
 
@@ -100,11 +101,11 @@ pub struct JoinSection {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TrafficSection {
-    /// Address for apps that listen on every address. Default: every address of the node.
+    /// Address to bind for apps that listen on the wildcard address. Default: every address of the node.
     pub address: Option<IpAddr>,
-    /// Address under which balancers find the apps of this node. Default: `address`, else the address of `[cluster]`.
+    /// Address at which load balancers reach this node's apps. Default: `address`, else the address of `[cluster]`.
     pub advertise: Option<IpAddr>,
-    /// How long a stopping node waits for its sessions. Default: 30 seconds.
+    /// How long a stopping node waits for open connections to drain. Default: 30 seconds.
     #[serde(with = "duration")]
     pub drain: Option<Duration>,
 }
@@ -113,15 +114,15 @@ pub struct TrafficSection {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct CertificatesSection {
-    /// Directory with `NAME.pem` and `NAME.key` of each certificate; files are read again when they change. Default:
+    /// Directory with `NAME.pem` and `NAME.key` for each certificate. The files are reloaded when they change. Default:
     /// `certificates` in the data directory.
     pub directory: Option<PathBuf>,
-    /// Program that sets and unsets records in the DNS, by which an authority knows that a host is yours. The leader runs it
-    /// as `PROGRAM set|unset NAME VALUE`.
+    /// Program that adds and removes the DNS records for ACME `dns-01` challenges. The leader runs it as `PROGRAM
+    /// set|unset NAME VALUE`.
     pub dns_command: Option<PathBuf>,
 }
 
-/// `[nginx]`: an nginx on this machine that `flotilla balancer add nginx` may name.
+/// `[nginx]`: a local nginx that can be registered with `flotilla balancer add nginx`.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct NginxSection {
@@ -137,90 +138,91 @@ pub struct NginxSection {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct PortsSection {
-    /// Range `from-to` of ports for apps that ask for port 0. Default: `20000-29999`.
+    /// Range `from-to` of ports to allocate to apps that request port 0. Default: `20000-29999`.
     pub pool: Option<String>,
     /// Ports that apps must not use. Default: 22.
     pub reserved: Option<Vec<u16>>,
 }
 
-/// `[limits]`: bounds on what the node takes in. What is left out has the default of [`ProxyConfig`].
+/// `[limits]`: the node's resource limits. Omitted fields use the defaults of [`ProxyConfig`].
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LimitsSection {
-    /// Largest number of open connections of the node. A connection beyond it is closed at once.
+    /// Maximum number of open connections on the node. Further connections are closed immediately.
     pub max_connections: Option<usize>,
-    /// Largest number of open connections from one client address. The limit does not apply to load balancers.
+    /// Maximum number of open connections from one client address. The limit does not apply to load balancers.
     pub max_connections_per_source: Option<usize>,
-    /// Memory that connections may use, in bytes. New connections are turned away from 95 % of it on, until usage
-    /// falls below 90 %. Default: whatever the machine and the control groups of the process allow; 0 = no limit.
+    /// Memory that connections may use, in bytes. New connections are rejected once usage reaches 95 %, until it falls
+    /// below 90 %. Default: the limit of the machine and the process's cgroups; 0 = no limit.
     #[serde(with = "bytes")]
     pub memory_budget_bytes: Option<u64>,
     /// How long a client may take to send its PROXY header, counted from accept.
     #[serde(with = "duration")]
     pub proxy_header_timeout: Option<Duration>,
-    /// How long a client may take to send a TLS hello that is read only for its server name, counted from accept or
-    /// from the end of the PROXY header.
+    /// How long a client may take to send a TLS ClientHello that is read only for SNI, counted from accept or from the
+    /// end of the PROXY header.
     #[serde(with = "duration")]
     pub hello_timeout: Option<Duration>,
-    /// Largest number of requests that are open at the same time on one HTTP/2 connection.
+    /// Maximum number of concurrent streams on one HTTP/2 connection.
     pub h2_streams: Option<u32>,
-    /// Initial flow-control window of one request's body, in bytes: how much the client may send before it is read.
+    /// Initial HTTP/2 stream flow-control window, in bytes: how much of a request body the client may send before it is
+    /// read.
     #[serde(with = "bytes")]
     pub h2_stream_window_bytes: Option<u32>,
-    /// Initial flow-control window of all request bodies on a connection together, in bytes.
+    /// Initial HTTP/2 connection flow-control window, in bytes. All request bodies on the connection share it.
     #[serde(with = "bytes")]
     pub h2_connection_window_bytes: Option<u32>,
-    /// Largest size of an HTTP/2 request's header list, in bytes.
+    /// Maximum size of an HTTP/2 request's header list, in bytes.
     #[serde(with = "bytes")]
     pub h2_header_list_bytes: Option<u32>,
     /// Size of the HTTP/2 header compression table (HPACK), in bytes.
     #[serde(with = "bytes")]
     pub h2_header_table_bytes: Option<u32>,
-    /// Largest number of requests that an HTTP/2 client may cancel within ten seconds; one more ends the connection.
+    /// Maximum number of streams that an HTTP/2 client may reset within ten seconds. Exceeding it closes the connection.
     pub h2_resets: Option<u32>,
-    /// Largest number of HTTP/2 PING frames within ten seconds; one more ends the connection.
+    /// Maximum number of HTTP/2 PING frames within ten seconds. Exceeding it closes the connection.
     pub h2_pings: Option<u32>,
-    /// Largest number of HTTP/2 SETTINGS frames within ten seconds; one more ends the connection.
+    /// Maximum number of HTTP/2 SETTINGS frames within ten seconds. Exceeding it closes the connection.
     pub h2_settings: Option<u32>,
-    /// Number of traffic threads; 0 = one per core, which is the default.
+    /// Number of data plane worker threads; 0 = one per core, which is the default.
     pub workers: Option<usize>,
     /// Free space on the data disk below which writes are refused, in bytes. Default: 64 MiB.
     #[serde(with = "bytes")]
     pub free_space_min_bytes: Option<u64>,
 }
 
-/// `[probes]`: what apps may run on this node to check themselves.
+/// `[probes]`: which probe commands apps may run on this node.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ProbesSection {
-    /// Folder of the programs that `command` probes of apps may run here, as the user of the node. Default: none,
-    /// because a spec must not be able to run what it likes.
+    /// Directory of the programs that `command` probes may run, as the node's OS user. Default: none, because a spec
+    /// must not be able to run arbitrary programs.
     pub commands: Option<PathBuf>,
 }
 
-/// `[raft]`: how patient members are with each other. Every node of a cluster should have the same times.
+/// `[raft]`: heartbeat interval and election timeouts. All nodes of a cluster should use the same values.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RaftSection {
     /// Time between two heartbeats of the leader. Default: 500 ms.
     #[serde(with = "duration")]
     pub heartbeat: Option<Duration>,
-    /// Shortest time without a heartbeat after which a member calls an election. Default: 1.5 seconds.
+    /// Minimum time without a heartbeat before a member starts an election. Default: 1.5 seconds.
     #[serde(with = "duration")]
     pub election_min: Option<Duration>,
-    /// Longest time without a heartbeat after which a member calls an election. Default: 3 seconds.
+    /// Maximum time without a heartbeat before a member starts an election. Default: 3 seconds.
     #[serde(with = "duration")]
     pub election_max: Option<Duration>,
 }
 
-/// `[log]`: which log lines are written, and how, and where the access logs of apps go.
+/// `[log]`: log level and format, and the directory for access logs.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LogSection {
     /// Filter for log lines: a level such as `info`, or levels by source such as `flotilla_node=debug,info`.
     pub level: Option<String>,
     pub format: Option<LogFormat>,
-    /// Directory of the access logs that apps name. Default: `logs` in the data directory.
+    /// Directory for the access log files that apps configure. Default: `logs` in the data directory.
     pub directory: Option<PathBuf>,
 }
 
@@ -246,16 +248,16 @@ pub struct Config {
     pub cluster_advertise: String,
     pub lost_after: Duration,
     pub admin_listen: SocketAddr,
-    /// Whether whoever reaches that port is a viewer.
+    /// Whether unauthenticated clients of the admin port get the viewer role.
     pub admin_public: bool,
-    /// The certificate of the fleet with which that port serves TLS.
+    /// Name of the fleet certificate with which the admin port serves TLS.
     pub admin_certificate: Option<String>,
     pub join: Vec<String>,
     pub join_token_file: Option<PathBuf>,
     pub traffic_address: Option<IpAddr>,
     pub certificates: PathBuf,
     pub dns_command: Option<PathBuf>,
-    /// Address where balancers find the node's apps: an IP, or a host that could not be resolved.
+    /// Address at which load balancers reach the node's apps: an IP address, or a host name that could not be resolved.
     pub traffic_advertise: String,
     pub nginx: Option<NginxConfig>,
     pub drain: Duration,
@@ -263,7 +265,7 @@ pub struct Config {
     pub reserved_ports: Vec<u16>,
     pub max_connections: usize,
     pub max_connections_per_source: usize,
-    /// Number of open connections on the node from which on `max_connections_per_source` applies.
+    /// Number of open connections on the node at which `max_connections_per_source` starts to apply.
     pub source_bound_from: usize,
     pub memory_budget: Option<u64>,
     pub proxy_header_timeout: Duration,
@@ -276,9 +278,9 @@ pub struct Config {
     pub log_level: String,
     pub log_format: LogFormat,
     pub log_directory: PathBuf,
-    /// Number of series of metrics from which on details are counted together.
+    /// Number of metric series at which further per-route and per-target series are aggregated.
     pub series_max: usize,
-    /// Receiver of traces and metrics; `None` = none.
+    /// The OTLP collector for traces and metrics; `None` disables the export.
     pub otlp: Option<OtlpConfig>,
     /// Other regions that the dashboard shows.
     pub regions: Vec<OtherRegion>,
@@ -287,22 +289,21 @@ pub struct Config {
 impl ConfigFile {
     /// Reads `node.toml`. Errors name the file, the line and the column.
     pub fn read(path: &Path) -> anyhow::Result<Self> {
-        let bytes = std::fs::read(path).with_context(|| format!("read {}", path.display()))?;
+        let bytes = std::fs::read(path).with_context(|| format!("failed to read {}", path.display()))?;
         let text = decode_text(&bytes).map_err(|diagnostic| {
             let Diagnostic { line, column, message, help, .. } = diagnostic;
             let help = help.map(|help| format!("\n  help: {help}")).unwrap_or_default();
             anyhow::anyhow!("{}:{line}:{column}: {message}{help}", path.display())
         })?;
-        toml::from_str(&text).with_context(|| format!("parse {}", path.display()))
+        toml::from_str(&text).with_context(|| format!("failed to parse {}", path.display()))
     }
 
-    /// Directory where the node keeps what the cluster agreed on.
+    /// Returns the directory for the node's Raft log and state.
     pub fn data_dir(&self) -> PathBuf {
         self.data_dir.clone().unwrap_or_else(|| PathBuf::from("/var/lib/flotilla"))
     }
 
-    /// Turns the file into settings, with every default filled in. The error lists everything that is wrong, one
-    /// problem per line.
+    /// Applies the defaults and validates the settings. The error lists all problems, one per line.
     pub fn resolve(self) -> anyhow::Result<Config> {
         let mut problems = Problems::default();
         let config = self.resolve_with_fallbacks(&mut problems);
@@ -312,19 +313,19 @@ impl ConfigFile {
         }
     }
 
-    /// Fills in the defaults and checks every rule. A setting that cannot work is noted in `problems`, and a value
-    /// that could work takes its place.
+    /// Applies the defaults and validates every setting. An invalid setting is recorded in `problems` and replaced by a
+    /// valid fallback, so that validation can continue.
     pub(crate) fn resolve_with_fallbacks(self, problems: &mut Problems) -> Config {
         let data_dir = self.data_dir();
         let (cluster_listen, cluster_advertise) = cluster_addresses(&self.cluster, problems);
         let admin_listen = listen_address(self.admin.listen.as_deref().unwrap_or("127.0.0.1:7401"))
-            .context("read [admin] listen");
+            .context("invalid [admin] listen");
         let admin_listen = problems.value_or(admin_listen, (Ipv4Addr::LOCALHOST, 7401).into());
         let raft = timings(&self.raft, problems);
         let name = node_name(self.name, problems);
         let weight = self.weight.unwrap_or(100);
         problems.require((1..=10_000).contains(&weight), || {
-            format!("weight = {weight}: a node's share is 1 to 10000 percent of a normal one")
+            format!("weight = {weight}: must be between 1 and 10000 (percent of a normal node's share)")
         });
         let workers = match self.limits.workers.unwrap_or(0) {
             0 => std::thread::available_parallelism().map_or(1, usize::from),
@@ -350,7 +351,7 @@ impl ConfigFile {
             handshake_timeout("hello_timeout", self.limits.hello_timeout, defaults.hello_timeout);
         let log_level = log_filter(self.log.level.as_deref().unwrap_or_default())
             .map_err(anyhow::Error::msg)
-            .context("read [log] level");
+            .context("invalid [log] level");
 
         Config {
             name,
@@ -404,7 +405,7 @@ impl ConfigFile {
     }
 }
 
-/// Everything that is wrong with the settings of a node.
+/// Validation errors collected from a node's configuration.
 #[derive(Debug, Default)]
 pub(crate) struct Problems(pub(crate) Vec<String>);
 
@@ -423,16 +424,16 @@ impl Problems {
     }
 }
 
-/// Where the node listens for its cluster, and the `host:port` under which others reach it there.
+/// Returns the cluster listen address and the `host:port` advertised to other nodes.
 fn cluster_addresses(section: &ClusterSection, problems: &mut Problems) -> (SocketAddr, String) {
     let listen =
-        listen_address(section.listen.as_deref().unwrap_or(":7400")).context("read [cluster] listen");
+        listen_address(section.listen.as_deref().unwrap_or(":7400")).context("invalid [cluster] listen");
     let listen = problems.value_or(listen, (Ipv4Addr::LOCALHOST, 7400).into());
     let advertise = section.advertise.clone().unwrap_or_else(|| {
         problems.require(!listen.ip().is_unspecified(), || {
             format!(
-                "[cluster] listens on every address ({listen}), so peers cannot know which one to dial: set [cluster] \
-                 advertise = \"<address of this node>:{}\"",
+                "[cluster] listen is a wildcard address ({listen}), so an advertised address is required: set \
+                 [cluster] advertise = \"<address of this node>:{}\"",
                 listen.port()
             )
         });
@@ -454,15 +455,15 @@ fn timings(section: &RaftSection, problems: &mut Problems) -> Timings {
     };
     problems.require(raft.heartbeat * 2 <= raft.election_min && raft.election_min < raft.election_max, || {
         format!(
-            "[raft] needs 2 x heartbeat <= election_min < election_max, else one late heartbeat is an election \
-             (heartbeat {:?}, election_min {:?}, election_max {:?})",
+            "[raft] requires 2 x heartbeat <= election_min < election_max, so that one late heartbeat does not \
+             trigger an election (heartbeat {:?}, election_min {:?}, election_max {:?})",
             raft.heartbeat, raft.election_min, raft.election_max
         )
     });
     raft
 }
 
-/// The name of the node: that in the file, or else the first part of the machine's.
+/// Returns the configured node name, or else the first label of the machine's hostname.
 fn node_name(given: Option<String>, problems: &mut Problems) -> String {
     let from_hostname = || {
         nix::unistd::gethostname().map_or_else(
@@ -475,13 +476,13 @@ fn node_name(given: Option<String>, problems: &mut Problems) -> String {
         && name.len() <= 63
         && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b));
     problems.require(is_valid, || {
-        format!("name = \"{name}\": a node's name has 1 to 63 letters, digits, `-`, `_` or `.`")
+        format!("name = \"{name}\": must consist of 1 to 63 letters, digits, `-`, `_` or `.`")
     });
     name
 }
 
-/// Checks a time limit for connections that nobody knows yet. It is never endless, or strangers could keep all
-/// places.
+/// Validates a timeout for reading the PROXY header or ClientHello of a new connection. It cannot be disabled, or idle
+/// clients could exhaust the connection limit.
 fn handshake_timeout(
     name: &str,
     configured: Option<Duration>,
@@ -490,7 +491,7 @@ fn handshake_timeout(
     let timeout = configured.unwrap_or(default);
     ensure!(
         (Duration::from_millis(1)..=Duration::from_secs(60)).contains(&timeout),
-        "[limits] {name} = \"{}\": 1ms to 60s",
+        "[limits] {name} = \"{}\": must be between 1ms and 60s",
         humantime::format_duration(timeout)
     );
     Ok(timeout)
@@ -500,12 +501,13 @@ fn http2(limits: &LimitsSection, problems: &mut Problems) -> Http2Limits {
     let default = Http2Limits::default();
     let mut within = |name: &str, configured: Option<u32>, default: u32, (min, max): (u32, u32)| {
         let number = configured.unwrap_or(default);
-        problems
-            .require((min..=max).contains(&number), || format!("[limits] {name} = {number}: {min} to {max}"));
+        problems.require((min..=max).contains(&number), || {
+            format!("[limits] {name} = {number}: must be between {min} and {max}")
+        });
         number
     };
-    // A window has 31 bits (RFC 9113 §6.5.2, §6.9.1). One smaller than the protocol's default would stop clients that
-    // do not wait for our settings.
+    // A window has 31 bits (RFC 9113 §6.5.2, §6.9.1). A window below the protocol default would break clients that send
+    // data before receiving our SETTINGS.
     let window = (65_535, (1 << 31) - 1);
     let rate_range = (10, 1_000_000);
     let kib = |from: u32, to: u32| (from << 10, to << 10);
@@ -542,8 +544,8 @@ fn http2(limits: &LimitsSection, problems: &mut Problems) -> Http2Limits {
 }
 
 impl Config {
-    /// Ports that apps cannot have on this node: the reserved ones, and those on which the node itself listens where
-    /// its apps do.
+    /// Returns the ports that apps cannot use on this node: the reserved ports, plus the cluster and admin ports if
+    /// their addresses overlap the traffic address.
     fn unavailable_ports(&self) -> Vec<u16> {
         let overlaps_traffic = |own: &&SocketAddr| {
             own.ip().is_unspecified() || self.traffic_address.is_none_or(|traffic| traffic == own.ip())
@@ -576,7 +578,7 @@ impl Config {
         }
     }
 
-    /// The record of this node that the fleet keeps.
+    /// Builds this node's member record for the replicated state.
     pub(crate) fn member(&self) -> Member {
         Member {
             name: self.name.clone(),
@@ -605,7 +607,7 @@ fn resolve_host(host_port: &str) -> String {
     }
 }
 
-/// The address of another node, with the port that nodes have if nobody wrote one.
+/// Appends the default cluster port to an address that has no port.
 fn with_default_port(address: &str) -> String {
     if let Ok(ip) = address.trim_matches(['[', ']']).parse::<IpAddr>() {
         return SocketAddr::new(ip, CLUSTER_PORT).to_string();
@@ -619,7 +621,7 @@ fn listen_address(text: &str) -> anyhow::Result<SocketAddr> {
     text.to_socket_addrs()
         .with_context(|| format!("\"{text}\" is not host:port"))?
         .next()
-        .with_context(|| format!("\"{text}\" has no address"))
+        .with_context(|| format!("\"{text}\" does not resolve to any address"))
 }
 
 fn port_pool(text: &str) -> anyhow::Result<(u16, u16)> {
@@ -685,12 +687,12 @@ mod bytes {
             }
             fn visit_i64<E: Error>(self, number: i64) -> Result<Self::Value, E> {
                 let bytes = u64::try_from(number);
-                self.visit_u64(bytes.map_err(|_| E::custom(format!("{number} is less than nothing")))?)
+                self.visit_u64(bytes.map_err(|_| E::custom(format!("size {number} must not be negative")))?)
             }
             fn visit_u64<E: Error>(self, bytes: u64) -> Result<Self::Value, E> {
                 N::try_from(bytes)
                     .map(Some)
-                    .map_err(|_| E::custom(format!("{bytes} bytes are too many here")))
+                    .map_err(|_| E::custom(format!("{bytes} bytes is too large for this setting")))
             }
         }
         from.deserialize_any(SizeVisitor(PhantomData))
@@ -793,7 +795,7 @@ mod tests {
     #[test]
     fn an_invalid_file_is_rejected_with_the_reason() {
         for (text, reason) in [
-            ("name = \"n1\"", "peers cannot know which one to dial"),
+            ("name = \"n1\"", "an advertised address is required"),
             ("nme = \"n1\"", "unknown field `nme`"),
             ("[raft]\nheartbeat = \"1x\"", "is not a duration"),
             ("[raft]\nheartbeat = 500", "a duration needs its unit: write \"500s\" or \"500ms\""),
@@ -813,11 +815,11 @@ mod tests {
             ("name = \"n 1\"\n[cluster]\nlisten = \"127.0.0.1:7400\"", "1 to 63 letters"),
             (
                 "[cluster]\nlisten = \"127.0.0.1:7400\"\n[limits]\nhello_timeout = \"0s\"",
-                "[limits] hello_timeout = \"0s\": 1ms to 60s",
+                "[limits] hello_timeout = \"0s\": must be between 1ms and 60s",
             ),
             (
                 "[cluster]\nlisten = \"127.0.0.1:7400\"\n[limits]\nh2_stream_window_bytes = 1000",
-                "[limits] h2_stream_window_bytes = 1000: 65535 to 2147483647",
+                "[limits] h2_stream_window_bytes = 1000: must be between 65535 and 2147483647",
             ),
         ] {
             let error = format!("{:#}", resolve(text).expect_err(text));

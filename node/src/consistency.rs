@@ -1,9 +1,10 @@
-//! Detects what Raft assumes cannot happen: a disk that went back in time, replicas with different histories, and a
-//! cluster that was recovered while its predecessor is alive.
+//! Detects what Raft assumes cannot happen: a store restored from an old copy, replicas with divergent histories, and a
+//! cluster created by `cluster recover` while the original is still running.
 //!
-//! Every member compares itself with the others, once before it takes part in Raft and regularly afterwards. `poll` asks
-//! them, `decide` turns their answers into a decision, and this file carries it out. `progress` remembers how far each
-//! voter was, and `log_check` keeps Raft messages that contradict a log away from openraft.
+//! Every member compares itself with the others, once before it takes part in Raft and periodically afterwards. `poll`
+//! queries the peers, `decide` turns their responses into a decision, and this file executes it. `progress` records
+//! each voter's high-water mark, and `log_check` rejects Raft messages that contradict a log before they reach
+//! openraft.
 
 use std::{
     collections::BTreeMap,
@@ -32,16 +33,18 @@ pub(crate) use decide::{Action, Destination};
 use decide::{Decision, Difference, Participation};
 use poll::Transport;
 
-/// Heartbeats between two checks of a voter, or of a node that is stale.
+/// Interval between consistency checks on a voter or a stale node, in heartbeats.
 const VOTER_INTERVAL_HEARTBEATS: u32 = 4;
-/// Heartbeats between two checks of a learner. There may be many learners, and each of them calls every voter.
+/// Interval between consistency checks on a learner, in heartbeats. It is longer because there may be many learners,
+/// and each calls every voter.
 const LEARNER_INTERVAL_HEARTBEATS: u32 = 20;
-/// A process that reports under this node's identity for so many heartbeats after the start is another process.
+/// If another process still reports under this node's identity this many heartbeats after startup, it is a duplicate
+/// and not the previous process.
 const DUPLICATE_HEARTBEATS: u32 = 20;
-/// The pause after computing a digest is this many times as long as that took.
+/// After computing a state digest, the next one is delayed by this multiple of the time that it took.
 const DIGEST_PAUSE_FACTOR: u32 = 20;
 
-/// What the checks have found. It is soft state: a restarted node finds it again.
+/// The results of the consistency checks. This is soft state, which a node rebuilds after a restart.
 #[derive(Default)]
 pub(crate) struct Consistency {
     state: Mutex<State>,
@@ -83,7 +86,8 @@ impl Consistency {
         is_recent_enough && state.differences.get(&candidate) != Some(&Difference::History)
     }
 
-    /// Refuses the changes of users while another cluster with the same origin accepts them.
+    /// Rejects user changes while this cluster is read-only, because another cluster split from the same origin accepts
+    /// writes.
     pub(crate) fn check_writable(&self, change: &Change) -> Result<(), ApiError> {
         let is_internal = change.joining_member().is_some()
             || matches!(
@@ -109,7 +113,7 @@ impl Consistency {
         self.wake.notify_one();
     }
 
-    /// Records what follows from a decision, and returns its action.
+    /// Stores a decision, logs changes to the alarms, and returns the decision's action.
     fn record(&self, decision: Decision) -> Action {
         let mut state = self.state();
         let previous_alarms = state.decision.take().map(|before| before.alarms).unwrap_or_default();
@@ -157,7 +161,8 @@ pub(crate) async fn watch(replica: &Replica, transport: &impl Transport) -> Acti
     }
 }
 
-/// The task of a member: ends a node that was removed, and makes one rejoin whose store must be set aside.
+/// Runs the periodic consistency checks. Stops the node if it was removed from the cluster, and triggers a rejoin if
+/// its store must be set aside.
 pub(crate) async fn run(
     replica: Arc<Replica>,
     seeds: Vec<String>,
@@ -167,7 +172,7 @@ pub(crate) async fn run(
     let transport = poll::GrpcTransport { replica: &replica, seeds: &seeds };
     let mut fleet = replica.fleet.clone();
     let has_left = async { fleet.wait_for(|_| replica.has_left(replica.me())).await.map(drop) };
-    // Whichever is not ready is dropped, and the membership ends.
+    // Cancel-safe: either branch ends the membership, so the other future can be dropped.
     let action = tokio::select! {
         left = has_left => left.map(|()| Action::Removed)?,
         action = watch(&replica, &transport) => action,
@@ -187,7 +192,8 @@ pub(crate) async fn run(
     std::future::pending().await
 }
 
-/// One check. A store is set aside only after a second poll, in which the leader has confirmed its quorum.
+/// Runs one consistency check. A rejoin sets the store aside, so it requires a second poll in which the leader has
+/// confirmed its quorum.
 async fn check(replica: &Replica, transport: &impl Transport, phase: poll::Phase) -> Action {
     let view = poll::collect_view(replica, transport, phase, poll::Leadership::Assumed).await;
     let mut action = replica.consistency.record(decide::decide(&view));
@@ -196,12 +202,10 @@ async fn check(replica: &Replica, transport: &impl Transport, phase: poll::Phase
         action = replica.consistency.record(decide::decide(&view));
     }
     if let Action::Resume { floor, term } = action {
-        // The new term fences off leaders that remember entries which this store has lost.
+        // The new term fences off leaders that still count entries which this store has lost as replicated.
         replica.enter_term(term).await;
         replica.consistency.state().participation = Participation::Resumed { floor };
-        warn!(
-            "the data directory is older than this node was; all voters are present and continue from the newest log"
-        );
+        warn!("the data directory is outdated; all voters are reachable, resuming from the newest log");
     }
     action
 }
@@ -218,7 +222,8 @@ async fn refresh_digest(replica: &Replica) {
     }
     let digest_of =
         |fleet: &Fleet| v1::StateDigest { index: fleet.index, sha256: fleet.state_digest().into() };
-    // The control threads also carry heartbeats. The simulation has one thread, and must stay deterministic.
+    // Hash on the blocking pool, because the control threads also send heartbeats. The simulation is single-threaded
+    // and must stay deterministic.
     let is_simulated =
         tokio::runtime::Handle::current().runtime_flavor() == tokio::runtime::RuntimeFlavor::CurrentThread;
     let digest = match is_simulated {

@@ -1,5 +1,5 @@
-//! Containers as targets: `docker:app=web` stands for the running containers with this label. What they are and how they
-//! do is asked of the engine on this machine, by the API of Docker, which the service of Podman speaks as well.
+//! Container discovery: the target `docker:app=web` resolves to the running containers with that label. Their addresses
+//! and health come from the local container engine through the Docker API, which Podman also implements.
 
 use std::{
     env,
@@ -20,16 +20,16 @@ mod engine;
 use endpoints::{ContainerDetails, Query, endpoint};
 use engine::{Engine, EventStream};
 
-/// How long the engine's word is believed if it tells of no change.
+/// How often the containers are listed again when the engine sends no events.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Pause before an engine is asked again that does not answer.
+/// Delay before reconnecting to the engine after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// How long to wait for further changes after one: containers come and go together.
+/// How long to wait for further events after one, because containers often start and stop together.
 const DEBOUNCE: Duration = Duration::from_millis(100);
-/// Where Docker and Podman listen unless they are told otherwise.
+/// Default Unix socket paths of Docker and Podman.
 const DEFAULT_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/podman/podman.sock"];
 
-/// The source `docker` of every node.
+/// The built-in `docker` discovery source.
 pub(crate) struct DockerSource;
 
 impl Source for DockerSource {
@@ -47,7 +47,7 @@ impl Source for DockerSource {
 async fn watch_containers(query: Query, endpoints: Endpoints) {
     loop {
         let engine = Engine::new(socket_path());
-        // Before the first look, so that no change after it is missed.
+        // Subscribe before the first listing, so that no later change is missed.
         let mut events = engine.events(&query.filter()).await.ok();
         loop {
             match discover(&engine, &query).await {
@@ -64,7 +64,7 @@ async fn watch_containers(query: Query, endpoints: Endpoints) {
     }
 }
 
-/// Waits until something may have changed. Returns false if the engine tells of no changes any more.
+/// Waits for an event or for the poll interval. Returns false if the event stream has ended.
 async fn wait_for_change(events: &mut EventStream) -> bool {
     tokio::select! {
         is_open = events.wait_for_event() => is_open,
@@ -72,7 +72,7 @@ async fn wait_for_change(events: &mut EventStream) -> bool {
     }
 }
 
-/// The socket that `DOCKER_HOST` names, as for other programs, or the first one that is there.
+/// Returns the Unix socket in `DOCKER_HOST` if set, otherwise the first default socket that exists.
 fn socket_path() -> PathBuf {
     let configured = env::var("DOCKER_HOST").ok();
     let configured = configured.as_deref().and_then(|host| host.strip_prefix("unix://")).map(PathBuf::from);
@@ -80,11 +80,11 @@ fn socket_path() -> PathBuf {
     configured.or_else(first_default).unwrap_or_else(|| DEFAULT_SOCKETS[0].into())
 }
 
-/// Returns the endpoints of the containers that are well.
+/// Returns the endpoints of the healthy containers that match the query.
 async fn discover(engine: &Engine, query: &Query) -> Result<Vec<SocketAddr>, String> {
     let listed = engine.list(&query.filter()).await?;
     let inspected = try_join_all(listed.iter().map(|id| engine.inspect(id))).await?;
-    // One that has gone since has no answer.
+    // A container that was removed after the listing is `None`.
     let results: Vec<_> = inspected
         .iter()
         .flatten()

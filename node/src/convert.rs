@@ -1,4 +1,4 @@
-//! The only place where the API's protobuf meets our own types.
+//! All conversions between the API's protobuf messages and the internal types.
 
 mod app;
 mod app_status;
@@ -29,7 +29,7 @@ pub(crate) use status::*;
 pub(crate) use target::*;
 pub(crate) use team::*;
 
-/// A message that lacks a part it must have, or carries one that makes no sense.
+/// A protobuf message with a missing required field or an invalid value.
 #[derive(Debug, thiserror::Error)]
 #[error("malformed message: {0}")]
 pub(crate) struct MalformedMessage(pub(crate) String);

@@ -1,5 +1,5 @@
-//! Checks the data directory before there is a store in it: a node finds out at its start whether it may keep
-//! anything there. Otherwise a node that asks to join would find out only when it is let in, and would ask for ever.
+//! Checks at startup that the data directory is writable, before a store exists in it. Otherwise a joining node would
+//! detect the problem only after being admitted, and would retry forever.
 
 use std::{fs, io, path::Path};
 
@@ -7,14 +7,14 @@ use anyhow::Context as _;
 
 const PROBE_FILE: &str = "writable";
 
-/// Makes the data directory if it is missing, and checks that files can be written there.
+/// Creates the data directory if it is missing, and checks that it is writable.
 pub(crate) fn prepare(dir: &Path) -> anyhow::Result<()> {
     let probe = dir.join(PROBE_FILE);
     let result =
         fs::create_dir_all(dir).and_then(|()| fs::write(&probe, "")).and_then(|()| fs::remove_file(&probe));
     result.with_context(|| match fs::metadata(dir).map_err(|err| err.kind()) {
-        Err(io::ErrorKind::NotFound) => format!("make {}", describe(dir)),
-        Ok(_) | Err(_) => format!("write to {}", describe(dir)),
+        Err(io::ErrorKind::NotFound) => format!("failed to create {}", describe(dir)),
+        Ok(_) | Err(_) => format!("failed to write to {}", describe(dir)),
     })
 }
 
@@ -28,12 +28,10 @@ pub(crate) fn replace_file(dir: &Path, name: &str, contents: &[u8]) -> io::Resul
     fs::File::open(dir)?.sync_all()
 }
 
-/// Name of the data directory for error messages, with the ways to choose another.
+/// Describes the data directory for error messages: its path, and the settings that change it.
 pub(crate) fn describe(dir: &Path) -> String {
     let dir = dir.display();
-    format!(
-        "the data directory {dir} (`data_dir` in node.toml, --data-dir or FLOTILLA_DATA_DIR name another)"
-    )
+    format!("the data directory {dir} (set with `data_dir` in node.toml, --data-dir or FLOTILLA_DATA_DIR)")
 }
 
 #[cfg(test)]
@@ -45,7 +43,7 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let new = home.path().join("new/deep");
         prepare(&new).unwrap();
-        assert_eq!(fs::read_dir(&new).unwrap().count(), 0, "nothing is left in it");
+        assert_eq!(fs::read_dir(&new).unwrap().count(), 0, "the probe file must be removed");
         let file = home.path().join("file");
         fs::write(&file, "mine").unwrap();
         for dir in [file.clone(), file.join("below")] {

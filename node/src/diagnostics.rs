@@ -1,4 +1,4 @@
-//! What this node says about itself when somebody looks at the whole fleet: its traffic, and what is wrong.
+//! This node's diagnostics for a cluster-wide survey: its traffic, and the problems that it has found.
 
 use std::collections::BTreeSet;
 
@@ -21,20 +21,20 @@ pub(crate) mod preflight;
 
 use preflight::HostInfo;
 
-/// Counters and gauges that tell what apps and targets do.
+/// The counters and gauges that describe the traffic of apps and targets.
 const TRAFFIC_METRICS: [&str; 4] = [
     "flotilla_received_bytes_total",
     "flotilla_sent_bytes_total",
     "flotilla_target_load",
     "flotilla_target_requests_total",
 ];
-/// Most failing ACME orders that are named.
+/// Maximum number of failing ACME orders to report.
 const FAILING_ORDERS_MAX: usize = 20;
 
-/// Something that is not as it should be.
+/// A problem or warning found by a diagnostic check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// Whether it does harm now, and not only one day.
+    /// Whether it causes harm now. Otherwise it is a warning.
     pub is_problem: bool,
     /// Code for `flotilla explain`.
     pub code: &'static str,
@@ -43,7 +43,7 @@ pub struct Finding {
     pub help: String,
 }
 
-/// The answer of this node alone.
+/// Collects the diagnostics of this node only.
 pub(crate) async fn collect(
     shared: NodeContext,
     visibility: Visibility,
@@ -70,7 +70,7 @@ pub(crate) async fn collect(
         survey.findings.extend(replica.iter().flat_map(|replica| replica.alarms()).map(alarm_finding));
         survey.findings.extend(replica.as_ref().and_then(|replica| disk_finding(replica.disk())));
         if visibility.team().is_some() {
-            // These findings are for operators, and name the apps and hosts of others.
+            // These findings are for operators, and may name the apps and hosts of other teams.
             survey.findings.clear();
         }
         if let Some(replica) = replica.filter(|replica| replica.leader_term().is_some()) {
@@ -83,7 +83,7 @@ pub(crate) async fn collect(
             }
         }
     }
-    // The last thing, so that who measures clocks knows when it was said.
+    // Read the clock last, so that the caller's estimate of the clock offset is accurate.
     survey.time_ms = clock::now().0;
     survey
 }
@@ -93,9 +93,9 @@ fn alarm_finding(alarm: v1::Alarm) -> v1::Finding {
     convert::finding_to_pb(Finding { is_problem: true, code: "W0724", message: alarm.message, help })
 }
 
-/// A disk that is read-only or failing has free space, so the checks of the machine do not find it.
+/// Reports a read-only or failing disk. It may have free space, so the host checks do not detect it.
 fn disk_finding(disk: crate::disk::DiskStatus) -> Option<v1::Finding> {
-    let help = "free some space, or mount the disk writable; the node needs no restart".to_owned();
+    let help = "free up space, or remount the disk read-write; the node does not need a restart".to_owned();
     let finding = Finding { is_problem: true, code: "W0702", message: disk.problem, help };
     disk.is_unwritable.then(|| convert::finding_to_pb(finding))
 }
@@ -119,7 +119,7 @@ fn add_health(shared: &NodeContext, fleet: &Fleet, me: Option<NodeId>, survey: &
             Kind::Imported => finding,
             Kind::Acme | Kind::Internal => Finding {
                 help: format!(
-                    "the fleet renews it; see why it has not: flotilla cert inspect {}",
+                    "it should have been renewed automatically; to see why not, run: flotilla cert inspect {}",
                     entry.name
                 ),
                 ..finding
@@ -153,7 +153,7 @@ fn order_finding(
         is_problem: false,
         code: "W0717",
         message: format!("failed to {action} certificate for {host}: {problem}"),
-        help: format!("it is retried; after a fix, try at once: flotilla cert renew {host}"),
+        help: format!("it is retried automatically; to retry now, run: flotilla cert renew {host}"),
     }
 }
 
@@ -175,13 +175,13 @@ fn warnings(spec: &flotilla_spec::AppSpec) -> impl Iterator<Item = Finding> {
     dangers.chain(placeholders)
 }
 
-/// Lets the cluster agree on something that changes nothing: that a term leads which is over. Returns how long that took,
-/// in microseconds. Members of every version answer it alike.
+/// Commits a no-op and returns how long that took, in microseconds. The no-op is a `TakeControl` for a stale term,
+/// which members of every version reject in the same way.
 async fn measure_commit_latency(replica: &Replica) -> Result<u64, String> {
     let start = Instant::now();
     let change = Change::TakeControl { term: 0, node: replica.me(), day_offset: WallClockOffset::default() };
     match replica.propose(None, change).await {
-        // It is refused, and every member has written it down.
+        // The state machine rejects the command, but it has been committed.
         Ok(_) => Ok(u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX)),
         Err(error) => Err(error.to_string()),
     }

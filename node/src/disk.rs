@@ -1,10 +1,10 @@
-//! What the disk under a node's store allows. It ends changes, never traffic.
+//! Monitors the disk that holds the node's store. A disk problem blocks changes, but never traffic.
 //!
-//! | free space, store | the node |
+//! | free space or store state | behavior of the node |
 //! |---|---|
-//! | below `[limits] free_space_min_bytes` | proposes nothing, and hands leadership to one that has room |
-//! | nearly none | takes no log entries either, and goes on when there is room |
-//! | cannot be read or written | closes its store, serves what it served last, and opens the store again when it can |
+//! | below `[limits] free_space_min_bytes` | proposes no changes, and transfers leadership to a node with free space |
+//! | almost no free space | also stops accepting log entries, and resumes when space is available |
+//! | read or write errors | closes its store, serves the last known good state, and reopens the store when it can |
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,25 +15,25 @@ use crate::replica::Replica;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a node says of its disk.
+/// The state of a node's data disk, as reported to the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DiskStatus {
-    /// What is wrong with the disk, in words for people; empty = nothing.
+    /// Human-readable description of the problem; empty if there is none.
     pub(crate) problem: String,
-    /// Whether the node takes no changes because of its disk. It goes on serving what it has.
+    /// Whether the node cannot store changes because of its disk. It keeps serving its current state.
     pub(crate) is_unwritable: bool,
-    /// Whether the disk is nearly full or has failed, so that the node should not lead.
+    /// Whether the disk is nearly full, full or failed, so that the node should not be the leader.
     pub(crate) is_degraded: bool,
 }
 
 impl DiskStatus {
     /// Describes the disk of an open store.
     pub(crate) fn from_store(store: &StoreStatus) -> Self {
-        let free = || store.free_bytes().map_or("nobody knows how much".to_owned(), megabytes);
+        let free = || store.free_bytes().map_or("unknown space".to_owned(), megabytes);
         let dir = store.dir().display();
         if !store.has_space_for(0) {
             let problem = format!(
-                "the disk of {dir} is full ({} free): the node serves on, and takes no changes",
+                "the disk of {dir} is full ({} free): the node keeps serving but cannot apply changes",
                 free()
             );
             return Self { problem, is_unwritable: true, is_degraded: true };
@@ -47,7 +47,8 @@ impl DiskStatus {
 
     /// Describes the disk of a store that is not open.
     pub(crate) fn failed(reason: &str) -> Self {
-        let problem = format!("the store is closed, the node serves on, and takes no changes: {reason}");
+        let problem =
+            format!("the store is closed; the node keeps serving but cannot apply changes: {reason}");
         Self { problem, is_unwritable: true, is_degraded: true }
     }
 }
@@ -56,7 +57,7 @@ fn megabytes(bytes: u64) -> String {
     format!("{} MiB", bytes >> 20)
 }
 
-/// Says once in the log what is wrong, and once that it is over.
+/// Polls the disk status and logs each change of it once.
 pub(crate) async fn watch(replica: Arc<Replica>) -> anyhow::Result<()> {
     let mut ticker = tokio::time::interval(POLL_INTERVAL);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -65,9 +66,9 @@ pub(crate) async fn watch(replica: Arc<Replica>) -> anyhow::Result<()> {
         ticker.tick().await;
         let now = replica.disk();
         match (before.is_degraded, now.is_degraded) {
-            (true, false) => info!("the disk has room again"),
+            (true, false) => info!("the data disk is healthy again"),
             _ if (before.is_degraded, before.is_unwritable) != (now.is_degraded, now.is_unwritable) => {
-                warn!(trouble = now.problem, "disk");
+                warn!(trouble = now.problem, "the data disk is low on space or failing");
             }
             _ => {}
         }

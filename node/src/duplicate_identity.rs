@@ -1,7 +1,7 @@
-//! Finds one identity on two machines, as a clone of a machine with its data directory has it.
+//! Detects two processes that run under the same node id, as happens when a machine is cloned with its data directory.
 //!
-//! A process that starts again has a new incarnation, and the old one is never heard of again. Where both go on
-//! reporting, there are two processes. The leader tells the one that came later.
+//! A restarted process has a new incarnation, and the old incarnation never reports again. If both keep reporting,
+//! there are two processes. The leader notifies the one that started reporting later.
 
 use std::{
     collections::BTreeMap,
@@ -11,9 +11,9 @@ use std::{
 use flotilla_raft_store::NodeId;
 use tokio::time::{Duration, Instant};
 
-/// Processes that the leader hears under each identity, in the order in which they came.
+/// Tracks the processes that report to the leader under each node id, in the order of their first report.
 pub(crate) struct DuplicateDetector {
-    /// How long an incarnation may be silent before it counts as ended.
+    /// How long an incarnation may go without reporting before it counts as terminated.
     report_timeout: Duration,
     processes: Mutex<BTreeMap<NodeId, Vec<ProcessRecord>>>,
 }
@@ -30,14 +30,15 @@ impl DuplicateDetector {
         Self { report_timeout, processes: Mutex::default() }
     }
 
-    /// Whether another process came first under this identity and may still be there.
+    /// Whether another process reported first under this node id and may still be running.
     pub(crate) fn is_taken(&self, node: NodeId, incarnation: u64, now: Instant) -> bool {
         let tracked = self.processes.lock().unwrap_or_else(PoisonError::into_inner);
         let first = tracked.get(&node).into_iter().flatten().find(|tracked| self.is_fresh(tracked, now));
         first.is_some_and(|first| first.incarnation != incarnation)
     }
 
-    /// Whether the process that reports now is the second under its identity: an earlier one was heard after it came.
+    /// Records a report, and returns whether its sender is a duplicate: an earlier process with the same node id has
+    /// reported since the sender's first report.
     pub(crate) fn is_duplicate(&self, node: NodeId, incarnation: u64, now: Instant) -> bool {
         let mut tracked = self.processes.lock().unwrap_or_else(PoisonError::into_inner);
         let tracked = tracked.entry(node).or_default();
@@ -61,8 +62,8 @@ impl DuplicateDetector {
 mod tests {
     use super::*;
 
-    /// Each letter of `reports` is a process that reports, a millisecond after the one before; `.` is a long pause.
-    /// `told` lists the processes that are told that they are doubles.
+    /// Each letter of `reports` is a report from that process, one millisecond after the previous one; `.` is a long
+    /// pause. `expected` lists the reports that are flagged as duplicates.
     #[track_caller]
     fn check(reports: &str, expected: &str) {
         let detector = DuplicateDetector::new(Duration::from_millis(100));
@@ -84,9 +85,9 @@ mod tests {
         check("AAB.BAB", "");
         check("AABAB", "B");
         check("AABABAB", "BB");
-        // The process that was told starts again.
+        // The duplicate restarts.
         check("AABABACAC", "BC");
-        // A process that has just started again is not taken for the second.
+        // A process that has just restarted is not mistaken for the duplicate.
         check("AABCBC.BCBC", "CC");
     }
 }

@@ -1,17 +1,18 @@
-//! Who leads next: as few elections as possible, and short ones.
+//! Leader election with pre-vote, and leadership transfer. The goal is few and short elections.
 //!
-//! openraft 0.9 has no pre-vote and no way to hand leadership over. What its source (0.9.25) does instead:
-//! - Every append and heartbeat of a leader renews a *lease* at whoever gets it (`handle_vote_req`). For `election_timeout_max`
-//!   after that a request for votes is refused, whoever asks.
-//! - A candidate has raised its own term before it asks. If it is refused, the next message of the healthy leader is refused
-//!   in turn, with that term, and the leader steps down (`Notify::HigherVote`). So one node that comes back and has not heard
-//!   of the leader yet costs everybody an election.
-//! - After the death of a leader its followers wait for the lease and then for another timeout: five seconds of no writes.
+//! openraft 0.9 has neither pre-vote nor leadership transfer. Its behavior (as of 0.9.25) is:
+//! - Every append and heartbeat from a leader renews a *lease* on the receiver (`handle_vote_req`). For
+//!   `election_timeout_max` after that, the receiver rejects all vote requests.
+//! - A candidate increments its term before it requests votes. If it loses, it rejects the healthy leader's next
+//!   message with that higher term, and the leader steps down (`Notify::HigherVote`). So one returning node that has
+//!   had no contact with the leader yet forces an election.
+//! - When a leader fails, its followers wait for the lease and then for an election timeout: five seconds without writes.
 //!
-//! So the timers of openraft are off (`enable_elect`), and this is in their place. A voter that has not heard of a leader for a
-//! while asks the others first (`Canvass`), and raises its term only when a majority would vote for it. Who grants a
-//! vote ends the lease of a leader that it does not hear any more, or that has asked for it, by a vote for nobody in the new
-//! term: that is nothing but hearing of a newer term, which is safe at any time (Raft §5.1). openraft judges the rest.
+//! This module therefore replaces openraft's election timers, which are disabled (`enable_elect`). A voter that has
+//! lost contact with the leader first sends a pre-vote (the `Canvass` RPC), and increments its term only if a majority
+//! would vote for it. Before granting a vote, a voter ends the lease of a leader that has timed out or is transferring
+//! leadership, by entering the new term without voting for a candidate. That is equivalent to observing a higher term,
+//! which is always safe (Raft §5.1). openraft applies the remaining voting rules.
 
 use std::{
     collections::BTreeSet,
@@ -37,25 +38,25 @@ use tracing::{debug, info, warn};
 
 use crate::{convert, replica::Replica};
 
-/// How many times per heartbeat a voter checks whether it still hears the leader.
+/// How many times per heartbeat interval a voter checks its election timeout.
 const TICKS_PER_HEARTBEAT: u32 = 5;
-/// Elections in a row after which the wait for the next one grows no more.
+/// Number of consecutive elections after which the election backoff stops growing.
 const BACKOFF_EXPONENT_MAX: u32 = 5;
-/// How long a voter may take to answer, at least.
+/// Lower bound of the timeout for a pre-vote response.
 const PRE_VOTE_TIMEOUT_MIN: Duration = Duration::from_millis(300);
-/// How long the successor may take to get the last entries, and then to be elected.
+/// Timeout for a leadership transfer: the target must catch up on the log and win the election within it.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// When this node last heard of a leader, and whether it gives its own office away.
+/// This node's election state: its last contact with a leader, its last vote, and any leadership transfer in progress.
 pub(crate) struct LeadershipState {
     timings: Timings,
     started: Instant,
-    /// When this node last heard a leader; `None` = not since it started.
+    /// When this node last received a message from a leader; `None` = not since it started.
     last_leader_contact: Mutex<Option<Instant>>,
     /// The candidate that this node voted for last, which may be itself, and when.
     last_vote: Mutex<Option<(NodeId, Instant)>>,
-    /// Locked while leadership is handed over. Nothing is proposed meanwhile: the successor must have the whole log.
+    /// Held during a leadership transfer. Proposals wait for it, because the target must have the whole log.
     transfer_lock: tokio::sync::Mutex<()>,
 }
 
@@ -81,38 +82,38 @@ impl LeadershipState {
         *self.last_vote.lock().unwrap_or_else(PoisonError::into_inner) = Some((candidate, Instant::now()));
     }
 
-    /// Whether this node has just voted for another node than `candidate`, which may be about to win.
+    /// Whether this node has just voted for a node other than `candidate`. That node may be about to win.
     fn recently_voted_for_other(&self, candidate: NodeId) -> bool {
         let last_vote = self.last_vote.lock().unwrap_or_else(PoisonError::into_inner);
         last_vote
             .is_some_and(|(other, at)| other != candidate && at.elapsed() < self.timings.election_min / 2)
     }
 
-    /// Waits while leadership is handed over.
+    /// Waits until no leadership transfer is in progress.
     pub(crate) async fn wait_for_transfer(&self) {
         drop(self.transfer_lock.lock().await);
     }
 
-    /// Whether this node has heard a leader recently enough to name it to others. After a longer silence a new leader
-    /// would have been elected.
+    /// Whether the last leader contact is recent enough to report that leader to others. After a longer gap, a new
+    /// leader would have been elected.
     pub(crate) fn has_recent_leader_contact(&self) -> bool {
         self.since_leader_contact().is_some_and(|idle| idle < 2 * self.timings.election_max)
     }
 
-    /// Whether this node still waits for a leader that is silent, but may only be busy.
+    /// Whether the last leader contact was within `election_max`, so that an unresponsive leader may just be busy.
     fn is_in_grace_period(&self) -> bool {
         self.since_leader_contact().is_some_and(|idle| idle < self.timings.election_max)
     }
 
-    /// How long the leader may be silent before this node would vote for another. This is less than `election_min`,
-    /// because the voters last heard the leader only roughly at the same time.
+    /// Returns how long after the last leader contact this node is willing to vote for another candidate. It is less
+    /// than `election_min`, because the voters receive the leader's last message at slightly different times.
     fn leader_timeout(&self) -> Duration {
         self.timings.election_min.saturating_sub(self.timings.heartbeat / 2)
     }
 }
 
 impl Replica {
-    /// Returns once this node knows a leader and where it is, or has been up for long enough to have heard of one.
+    /// Waits until this node knows the leader and its address, or has been up long enough to have been contacted by one.
     pub(crate) async fn wait_for_leader(&self) {
         let is_starting = || self.leadership.started.elapsed() < self.leadership.timings.election_max;
         let knows_leader = || self.leader().is_some_and(|leader| self.fleet().members.contains_key(&leader));
@@ -121,8 +122,8 @@ impl Replica {
         }
     }
 
-    /// Notes that a message has come from a leader, unless this node knows a newer vote. The message itself may still
-    /// be refused.
+    /// Records that a message arrived from a leader, unless this node knows a newer vote. The message itself may still
+    /// be rejected.
     pub(crate) fn record_leader_contact(&self, leader: &Vote) {
         if leader.committed && leader.leader_id >= self.raft.metrics().borrow().vote.leader_id {
             *self.leadership.last_leader_contact.lock().unwrap_or_else(PoisonError::into_inner) =
@@ -130,7 +131,8 @@ impl Replica {
         }
     }
 
-    /// Whether this node leads and a majority has answered it within `election_max`, which others wait in any case.
+    /// Whether this node is the leader and a quorum has acknowledged it within `election_max`, for which other voters
+    /// wait in any case.
     pub(crate) fn leads_with_quorum(&self) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
@@ -139,7 +141,7 @@ impl Replica {
             && idle.is_some_and(|idle| idle < self.leadership.timings.election_max)
     }
 
-    /// Whether there is a leader that this node hears, or is.
+    /// Whether this node has recent contact with a leader, or is itself a leader with a quorum.
     fn has_active_leader(&self) -> bool {
         let is_follower = self.leader().is_some_and(|leader| leader != self.me());
         let has_contact = self
@@ -157,20 +159,20 @@ impl Replica {
             && last >= self.log_end.as_ref().and_then(LogEnd::last)
     }
 
-    /// The answer to a canvass of a member.
+    /// Handles a pre-vote request from `candidate`, whose log ends at `last`.
     pub(crate) fn handle_pre_vote(&self, candidate: NodeId, last: Option<LogId>) -> v1::CanvassReply {
         let would_vote =
             self.store_error.is_none() && !self.has_left(candidate) && self.would_vote(candidate, last);
         v1::CanvassReply { would_vote, leads: self.leads_with_quorum() }
     }
 
-    /// Whether `node` has left the fleet. Its candidacy must not disturb the nodes that stayed.
+    /// Whether `node` has left the fleet. Such a node must not disrupt the remaining ones by starting elections.
     pub(crate) fn has_left(&self, node: NodeId) -> bool {
         self.fleet().members.get(&node).is_some_and(|member| member.availability == Availability::Left)
     }
 
-    /// Answers a member's request for this node's vote. `handed_over` is the term whose leader wants the candidate
-    /// elected; 0 = none.
+    /// Handles a RequestVote RPC. `transfer_term` is the term of the leader that is transferring leadership to the
+    /// candidate; 0 = no transfer.
     pub(crate) async fn vote(
         &self,
         candidate: NodeId,
@@ -189,8 +191,8 @@ impl Replica {
         Ok(response)
     }
 
-    /// Ends the lease of a leader that is silent or hands over, so that openraft does not refuse the candidate because
-    /// of it. `handed_over` is the term whose leader wants the candidate elected; 0 = none.
+    /// Ends the lease of a leader that has timed out or is transferring leadership, so that openraft does not reject
+    /// the candidate because of it. `transfer_term` is the term of the transferring leader; 0 = no transfer.
     async fn end_lease(&self, candidate: &Vote, transfer_term: u64) {
         let mine = self.raft.metrics().borrow().vote;
         let (term, new) = (mine.leader_id.term, candidate.leader_id.term);
@@ -203,7 +205,7 @@ impl Replica {
     /// Raises this node's term without voting for any candidate.
     pub(crate) async fn enter_term(&self, term: u64) {
         let current = self.raft.metrics().borrow().vote.leader_id.term;
-        // The request follows no entry, so openraft takes its vote and leaves the log alone.
+        // `prev_log_id` matches no entry, so openraft adopts the request's vote and leaves the log unchanged.
         let nonexistent = LogId::new(CommittedLeaderId::new(current, convert::ANY_NODE), u64::MAX - 1);
         let request = AppendEntriesRequest {
             vote: Vote::new(term, convert::ANY_NODE),
@@ -217,8 +219,9 @@ impl Replica {
     }
 }
 
-/// Starts elections while this node votes and hears no leader; every member runs this. `ask` canvasses another voter
-/// with the end of this node's log, and returns `None` if no process takes the connection.
+/// Runs the election timer on every member, and starts elections while this node is a voter without leader contact.
+/// `send` sends a pre-vote request with this node's last log id to another voter, and returns `None` if the voter is
+/// unreachable.
 pub(crate) async fn run<F: Future<Output = Option<v1::CanvassReply>>>(
     replica: Arc<Replica>,
     send: impl Fn(NodeId, Option<LogId>) -> F,
@@ -227,7 +230,7 @@ pub(crate) async fn run<F: Future<Output = Option<v1::CanvassReply>>>(
     let mut ticker = tokio::time::interval(heartbeat / TICKS_PER_HEARTBEAT);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let base_timeout = election_min + jitter(heartbeat);
-    // The node that led before everybody stopped is the likeliest to win now.
+    // After a full cluster restart, the previous leader is the most likely to win, so it starts at once.
     let mut election_timeout = if replica.was_leader { Duration::ZERO } else { base_timeout };
     let mut since = Instant::now();
     let mut attempts = 0;
@@ -245,20 +248,20 @@ pub(crate) async fn run<F: Future<Output = Option<v1::CanvassReply>>>(
         }
         let waited = since.elapsed();
         if let Some(idle) = replica.leadership.since_leader_contact().filter(|idle| *idle < waited) {
-            // There has been a leader since.
+            // A leader has made contact since the timer started.
             (since, election_timeout, attempts) = (Instant::now() - idle, base_timeout, 0);
             continue;
         }
         if waited < election_timeout {
             continue;
         }
-        // Two that ask at the same time do not do so again.
+        // Randomize the timeout, so that two simultaneous candidates do not collide again.
         election_timeout = heartbeat / 2 + jitter(heartbeat);
         if pre_vote(&replica, &voters, &send).await {
-            info!("no leader is heard, and a majority would vote for this node");
+            info!("no contact with a leader and pre-vote succeeded; starting an election");
             replica.leadership.record_vote(replica.me());
-            replica.raft.trigger().elect().await.context("ask for votes")?;
-            // On a busy machine it takes a while until the votes are in.
+            replica.raft.trigger().elect().await.context("failed to start an election")?;
+            // Back off, because collecting the votes can be slow on a busy machine.
             election_timeout += (election_min / 2 * 2_u32.pow(attempts)).min(election_max);
             attempts = (attempts + 1).min(BACKOFF_EXPONENT_MAX);
         }
@@ -270,7 +273,8 @@ fn jitter(max: Duration) -> Duration {
     max.mul_f64(rand::random())
 }
 
-/// Whether a majority would vote for this node, of the voters before a change of them as well as after it.
+/// Runs a pre-vote round, and returns whether a majority would vote for this node. During a membership change, both
+/// configurations need a majority.
 async fn pre_vote<F: Future<Output = Option<v1::CanvassReply>>>(
     replica: &Replica,
     voters: &[BTreeSet<NodeId>],
@@ -294,7 +298,7 @@ async fn pre_vote<F: Future<Output = Option<v1::CanvassReply>>>(
     let mut responses: FuturesUnordered<_> =
         others.into_iter().map(async |node| (node, send(node).await)).collect();
     let mut granted = BTreeSet::from([me]);
-    // One that is only slow, as on a busy machine, says so itself.
+    // Also wait for the known leader's response: if it is only slow, as on a busy machine, it reports that it still leads.
     let mut leader = replica.leader().filter(|leader| *leader != me);
     loop {
         if leader.is_none() && has_joint_quorum(voters, &granted) {
@@ -304,7 +308,7 @@ async fn pre_vote<F: Future<Output = Option<v1::CanvassReply>>>(
         match response {
             PreVoteResult::Reply(v1::CanvassReply { leads: true, .. }) => return false,
             PreVoteResult::Reply(v1::CanvassReply { would_vote: true, .. }) => drop(granted.insert(node)),
-            // A leader that is there and has no time gets some more.
+            // A leader that is reachable but too busy to respond gets a grace period.
             PreVoteResult::TimedOut if leader == Some(node) && replica.leadership.is_in_grace_period() => {
                 return false;
             }
@@ -318,16 +322,16 @@ fn has_joint_quorum(voters: &[BTreeSet<NodeId>], granted: &BTreeSet<NodeId>) -> 
     !voters.is_empty() && voters.iter().all(|voters| voters.intersection(granted).count() * 2 > voters.len())
 }
 
-/// What became of a question to another voter.
+/// The result of a pre-vote request to another voter.
 enum PreVoteResult {
     Reply(v1::CanvassReply),
-    /// The voter did not answer in time.
+    /// The voter did not respond in time.
     TimedOut,
-    /// No process takes the connection.
+    /// The call failed, for example because the connection was refused.
     Unreachable,
 }
 
-/// Canvasses `node` over the network, for [`run`]; `None` = the call failed.
+/// Sends a pre-vote request to `node` over gRPC, for [`run`]. Returns `None` if the call failed.
 pub(crate) async fn send_pre_vote(
     replica: Arc<Replica>,
     node: NodeId,
@@ -340,7 +344,7 @@ pub(crate) async fn send_pre_vote(
     };
     match client.canvass(request).await {
         Ok(reply) => Some(reply.into_inner()),
-        // One of an older version judges when it is asked for its vote.
+        // An older version has no pre-vote. Assume a yes; it decides when it receives the real vote request.
         Err(status) if status.code() == Code::Unimplemented => {
             Some(v1::CanvassReply { would_vote: true, leads: false })
         }
@@ -348,17 +352,21 @@ pub(crate) async fn send_pre_vote(
     }
 }
 
-/// Hands leadership to the voter `to` once that has the whole log. Returns when `to` leads.
+/// Transfers leadership to the voter `to` once it has the whole log. Returns when `to` is the leader.
 pub(crate) async fn transfer_leadership(replica: &Replica, to: NodeId) -> anyhow::Result<()> {
     let _guard = replica.leadership.transfer_lock.lock().await;
-    let term = replica.leader_term().context("this node does not lead")?;
+    let term = replica.leader_term().context("this node is not the leader")?;
     let fleet = replica.fleet();
     if let Some(old) = fleet.members.get(&to).filter(|member| !supports_transfer(member)) {
-        bail!("{} runs {}, which cannot be asked to lead: upgrade it first", old.name, old.binary_version);
+        bail!(
+            "{} runs {}, which does not support leadership transfer: upgrade it first",
+            old.name,
+            old.binary_version
+        );
     }
     let result = tokio::time::timeout(TRANSFER_TIMEOUT, run_transfer(replica, term, to)).await;
-    result.with_context(|| format!("node {to} did not take over within {TRANSFER_TIMEOUT:?}"))??;
-    info!(%to, "leadership handed over");
+    result.with_context(|| format!("node {to} did not become leader within {TRANSFER_TIMEOUT:?}"))??;
+    info!(%to, "leadership transferred");
     Ok(())
 }
 
@@ -383,12 +391,12 @@ pub(crate) fn is_voter(replica: &Replica, node: NodeId) -> bool {
     replica.raft.metrics().borrow().membership_config.membership().voter_ids().any(|voter| voter == node)
 }
 
-/// Whether `member` can be asked to take leadership over; nodes of version 0.1 cannot.
+/// Whether `member` can be the target of a leadership transfer. Nodes of version 0.1 cannot.
 fn supports_transfer(member: &Member) -> bool {
     SchemaVersion::of(&member.binary_version) >= SchemaVersion::V0_2
 }
 
-/// The voter that should lead in place of this node; `None`: there is none that could.
+/// Returns the most up-to-date healthy voter to transfer leadership to, or `None` if there is no eligible voter.
 pub(crate) fn pick_transferee(replica: &Replica) -> Option<NodeId> {
     let metrics = replica.raft.metrics();
     let metrics = metrics.borrow();
@@ -410,7 +418,8 @@ pub(crate) fn pick_transferee(replica: &Replica) -> Option<NodeId> {
     voters.filter(may_lead).max_by_key(|node| (matched(node), std::cmp::Reverse(*node)))
 }
 
-/// A leader that has no vote any more, or no room on its disk for changes, lets another one lead if there is a fit one.
+/// Transfers leadership to a healthy voter, if there is one, whenever this leader is no longer a voter or is low on
+/// disk space.
 pub(crate) async fn transfer_when_ineligible(replica: Arc<Replica>) -> anyhow::Result<()> {
     let mut ticker = tokio::time::interval(replica.heartbeat);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -423,7 +432,7 @@ pub(crate) async fn transfer_when_ineligible(replica: Arc<Replica>) -> anyhow::R
         }
         let Some(to) = pick_transferee(&replica) else { continue };
         if let Err(err) = transfer_leadership(&replica, to).await {
-            warn!(%to, error = format!("{err:#}"), "leadership not handed over");
+            warn!(%to, error = format!("{err:#}"), "failed to transfer leadership");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Code of the program that a node is part of, which specs name: layers, signers, balance strategies and sources of targets.
+//! Extensions that an embedding program registers and that specs refer to by name: layers, signers, balance strategies
+//! and discovery sources.
 
 use std::{
     collections::BTreeSet,
@@ -10,16 +11,16 @@ use flotilla_spec::{AppSpec, Policy, Target};
 
 use crate::containers::DockerSource;
 
-/// The source that every node has.
+/// Name of the built-in discovery source.
 const DOCKER: &str = "docker";
 
 static REGISTERED: OnceLock<Extensions> = OnceLock::new();
 
-/// The names of the extensions of this process, in the words of [`required_by`].
+/// The names of this process's extensions, in the format returned by [`required_by`].
 static NAMES: LazyLock<Arc<BTreeSet<String>>> = LazyLock::new(|| Arc::new(names_of(&registered())));
 
-/// Gives all nodes of this process code that specs can name. To be called before the first of them starts; only the first
-/// call has an effect.
+/// Registers extensions that specs can refer to, for all nodes of this process. Call it before the first node starts;
+/// only the first call has an effect.
 pub fn extend(extensions: Extensions) {
     drop(REGISTERED.set(extensions));
 }
@@ -62,7 +63,7 @@ fn source(name: &str) -> String {
     format!("source of targets `{name}`")
 }
 
-/// What a node must have to serve an app, beside what every node has. PURE.
+/// Returns the extensions that a node needs to serve an app, excluding the built-in ones. PURE.
 pub(crate) fn required_by(spec: &AppSpec) -> Vec<String> {
     let custom_strategy = match &spec.balance.policy {
         Policy::Custom(name) => Some(strategy(name)),

@@ -1,24 +1,24 @@
-//! A place where a test program can make a generation misbehave. Nothing in here does anything by itself, and no
-//! shipped program installs a hook.
+//! Failpoints with which a test binary can inject faults into a generation. They do nothing unless a hook is installed,
+//! and no released binary installs one.
 
 use std::{collections::BTreeMap, sync::OnceLock};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failpoint {
-    /// A generation is about to be compiled, on the thread that does so.
+    /// A generation is about to be compiled. The hook runs on the compiling thread.
     Compile,
     /// A generation is about to take traffic.
     Serve,
-    /// This process has just got the sockets of the one before it. The hook gets no labels.
+    /// This process has just received the old process's sockets in a hot restart. The hook gets no labels.
     TakeOver,
 }
 
-/// Function of the test program. It gets the labels of the spec, and a way to make a traffic thread stand still.
+/// A test binary's failpoint callback. It receives the spec's labels and a function that stalls a worker thread.
 pub type Hook = fn(Failpoint, &BTreeMap<String, String>, &dyn Fn());
 
 static HOOK: OnceLock<Hook> = OnceLock::new();
 
-/// Installs the hook of this process. Later calls change nothing.
+/// Installs the hook of this process. Later calls have no effect.
 pub fn install(hook: Hook) {
     HOOK.get_or_init(|| hook);
 }

@@ -1,5 +1,5 @@
-//! Properties that must hold of rollouts in whatever order things happen, and of the cluster port whatever comes to it: the
-//! targets that `chaos-tests/fuzz` runs for minutes, and tests over their corpora. Compiled for those two only.
+//! Fuzz targets for rollout invariants under any order of events, and for arbitrary input on the cluster port.
+//! `chaos-tests/fuzz` runs them, and unit tests replay their corpora. The module is compiled only for those two uses.
 
 use flotilla_api::{Token, v1};
 use flotilla_raft_store::codec::raft::decode_snapshot_meta;
@@ -8,7 +8,7 @@ use prost::Message;
 pub use crate::rollout::plan::simulation::rollout_plan;
 use crate::{convert, security};
 
-/// Reads the same bytes as the message of each call that has something in it to be judged. They are read or refused.
+/// Decodes the same bytes as each RPC message that needs validation. Each must be accepted or rejected without a panic.
 pub fn cluster_messages(data: &[u8]) {
     fn read<M: Message + Default, T>(data: &[u8], validate: impl Fn(M) -> T) {
         drop(M::decode(data).map(validate));

@@ -1,7 +1,7 @@
-//! The API as HTTP and JSON, for programs and for the dashboard.
+//! The HTTP/JSON API, for scripts and for the dashboard.
 //!
-//! Every request becomes the call of the gRPC API that `routes` names, is made inside this node, and is judged there as if it
-//! had come to the gRPC port. So there is one implementation, and one table of who may do what.
+//! Each request is translated into the gRPC call that `routes` maps it to. The call runs in-process and is authorized
+//! as if it had arrived on the gRPC port, so both APIs share one implementation and one permission table.
 
 use std::{
     net::SocketAddr,
@@ -50,11 +50,12 @@ use crate::{
     server::{self, APPLY_BYTES_MAX, error::percent_decode},
 };
 
-/// Streams that are open at the same time. Each has a connection to the leader, and every change goes to all of them.
+/// Maximum number of concurrent event streams. Each has a connection to the leader, and every change is sent to all of
+/// them.
 const STREAMS_MAX: usize = 256;
-/// Streams that one connection may have.
+/// Maximum number of paths in one `/v1/watch` request.
 const WATCH_PATHS_MAX: usize = 16;
-/// Size of a request that does not apply apps, in bytes. A secret of the fleet is the largest.
+/// Maximum body size in bytes, except for requests that apply or plan apps. The largest such body is a secret.
 const BODY_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Clone)]
@@ -62,11 +63,11 @@ pub(crate) struct HttpApi {
     authz: AuthzLayer,
     services: Services,
     streams: Arc<Semaphore>,
-    /// Ends the streams with the node.
+    /// Ends the event streams when the node stops.
     stop: CancellationToken,
 }
 
-/// Both ends of a connection.
+/// The local and remote address of a connection, and its cached origin.
 #[derive(Clone, Debug)]
 pub(crate) struct ConnectionAddrs {
     local: SocketAddr,
@@ -96,7 +97,7 @@ pub(crate) fn router(shared: &NodeContext, stop: CancellationToken) -> Router {
 
 static OPENAPI_DOCUMENT: LazyLock<Value> = LazyLock::new(openapi::document);
 
-/// Tells callers who they are and what they may do. The dashboard decides from it what to offer.
+/// Returns the caller's identity and role. The dashboard uses the role to decide which actions to offer.
 async fn me(
     AxumState(api): AxumState<HttpApi>,
     ConnectInfo(addrs): ConnectInfo<ConnectionAddrs>,
@@ -107,7 +108,7 @@ async fn me(
     Ok(Json(json!({ "who": principal.to_string(), "role": role })))
 }
 
-/// Other regions, for everybody who may see this one.
+/// Returns the status of the other regions. Requires the same permission as listing apps in this region.
 async fn regions(
     AxumState(api): AxumState<HttpApi>,
     ConnectInfo(addrs): ConnectInfo<ConnectionAddrs>,
@@ -115,13 +116,13 @@ async fn regions(
 ) -> Result<Json<Value>, Problem> {
     let caller = api.authenticate(addrs, &headers).await?;
     api.authz.authorize_http(&caller, find("GET", "/v1/apps")?.method)?;
-    // The answer holds connections to others, as a stream does.
+    // This request holds outbound connections, so it counts against the stream limit.
     let _permit = api.streams.try_acquire().map_err(|_| Problem::too_many_streams())?;
     Ok(Json(regions::query_all(&api.authz.shared.config.regions).await))
 }
 
-/// Several streams as one: `/v1/watch?of=/v1/cluster&of=/v1/events`. What follows a `#` is the client's, to tell two of the same
-/// path apart.
+/// Multiplexes several event streams into one: `/v1/watch?of=/v1/cluster&of=/v1/events`. Text after a `#` is ignored,
+/// so a client can use it to distinguish two subscriptions to the same path.
 async fn watch(
     AxumState(api): AxumState<HttpApi>,
     ConnectInfo(addrs): ConnectInfo<ConnectionAddrs>,
@@ -139,7 +140,7 @@ async fn watch(
             || subscriptions.len() == WATCH_PATHS_MAX
         {
             let reason = format!(
-                "`of` names up to {WATCH_PATHS_MAX} paths that can be streams, and {name}={of} is too much"
+                "invalid parameter {name}={of}: expected at most {WATCH_PATHS_MAX} `of` parameters with streamable paths"
             );
             return Err(json::DecodeError(reason).into());
         }
@@ -188,7 +189,7 @@ fn is_set(message: &DynamicMessage, field: &str) -> bool {
     message.get_field_by_name(field).is_some_and(|value| value.as_bool() == Some(true))
 }
 
-/// The message of the call, from the body, the path and the query.
+/// Builds the gRPC request message from the body, the path and the query string.
 async fn build_message(matched: &RouteMatch, parts: &Parts, body: Body) -> Result<DynamicMessage, Problem> {
     let descriptor = json::method_descriptor(matched.method).input();
     let mut message = match matched.route.http_method.has_body() {
@@ -200,7 +201,7 @@ async fn build_message(matched: &RouteMatch, parts: &Parts, body: Body) -> Resul
             let body = axum::body::to_bytes(body, bytes_max).await;
             let body = body.map_err(|_| Problem::too_large(bytes_max))?;
             let document = serde_json::from_slice(&body)
-                .map_err(|err| json::DecodeError(format!("the body is no JSON: {err}")))?;
+                .map_err(|err| json::DecodeError(format!("the body is not valid JSON: {err}")))?;
             json::read(&descriptor, &document)?
         }
         false => DynamicMessage::new(descriptor),
@@ -209,7 +210,7 @@ async fn build_message(matched: &RouteMatch, parts: &Parts, body: Body) -> Resul
     Ok(message)
 }
 
-/// Sets what the query and the path say.
+/// Sets message fields from the query string and the path parameters.
 fn set_parameters(
     message: &mut DynamicMessage,
     matched: &RouteMatch,
@@ -254,7 +255,7 @@ impl HttpApi {
         grpc_bridge::call(&self.services, matched.method, caller, message.encode_to_vec().into()).await
     }
 
-    /// All there is now, as one document.
+    /// Makes the call and returns its current result as one JSON document.
     async fn json_response(
         &self,
         matched: &RouteMatch,
@@ -262,14 +263,14 @@ impl HttpApi {
         message: &DynamicMessage,
     ) -> Result<Response, Problem> {
         let mut messages = self.call(matched, caller, message).await?;
-        // Messages one after the other are one message, in which lists go on and values are the last ones
-        // (protobuf's encoding, "last one wins").
+        // Concatenated protobuf messages decode as one merged message: repeated fields are appended, and for scalar
+        // fields the last value wins.
         let mut merged = BytesMut::new();
         while let Some(message) = messages.message().await? {
             merged.extend_from_slice(&message);
             if merged.len() > APPLY_BYTES_MAX {
                 return Err(Status::resource_exhausted(
-                    "the answer is too large: ask for less, or for a stream",
+                    "the response is too large: request less data, or use an event stream",
                 )
                 .into());
             }
@@ -280,7 +281,7 @@ impl HttpApi {
         Ok(Json(decode_response(matched, merged.freeze())?).into_response())
     }
 
-    /// The parts as they come.
+    /// Makes the call and streams the chunks of its response as a file download.
     async fn file_response(
         &self,
         matched: &RouteMatch,

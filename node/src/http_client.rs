@@ -1,4 +1,4 @@
-//! A web server that the node's settings name by its URL, and the way to it.
+//! A minimal HTTP client for servers whose URL is in the node's settings.
 
 use std::{io, path::PathBuf, sync::Arc};
 
@@ -16,30 +16,30 @@ use tokio::{
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tokio_util::either::Either;
 
-/// A web server outside the cluster.
+/// An HTTP server outside the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Remote {
     pub host: String,
     pub port: u16,
-    /// The prefix of every path there; empty, or begins with `/`.
+    /// The prefix of every request path; either empty or starting with `/`.
     pub path: String,
-    /// The authorities that may vouch for the server; `None`: it speaks clear text.
+    /// The CAs that are trusted for the server's certificate; `None` for plain HTTP.
     pub tls: Option<Roots>,
 }
 
-/// The authorities that a server's certificate may come from.
+/// The root CAs that are trusted for a server's certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Roots {
-    /// The authorities that this machine believes.
+    /// The system's trust store.
     System,
-    /// The authorities in this PEM file.
+    /// The CAs in this PEM file.
     File(PathBuf),
 }
 
 type MaybeTlsStream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
 impl Remote {
-    /// Reads a URL. `usual_port` stands for a port that is left out; `None` = that of the scheme.
+    /// Parses a URL. `default_port` applies if the URL has no port; `None` means the scheme's default.
     pub(crate) fn parse(url: &str, ca: Option<PathBuf>, default_port: Option<u16>) -> anyhow::Result<Self> {
         let invalid = || format!("\"{url}\" is not http://HOST:PORT or https://HOST:PORT");
         let uri: Uri = url.parse().with_context(invalid)?;
@@ -69,11 +69,12 @@ impl Remote {
         format!("http{}://{}{}", if self.tls.is_some() { "s" } else { "" }, self.authority(), self.path)
     }
 
-    /// Opens a connection. `protocol` is what TLS announces (ALPN).
+    /// Opens a connection. `protocol` is the ALPN protocol to offer over TLS.
     pub(crate) async fn connect(&self, protocol: &[u8]) -> io::Result<MaybeTlsStream> {
         let stream = flotilla_proxy::upstream::connect(&self.host, self.port).await?;
         stream.set_nodelay(true)?;
-        // Only the settings of the node name this server, which may be a node of another region on this machine.
+        // Mark as peer traffic: the address comes only from the node's settings, and may be another region's node on
+        // this machine.
         flotilla_proxy::Mark::Peer.set(&stream);
         let Some(roots) = self.tls.clone() else { return Ok(Either::Left(stream)) };
         let name = ServerName::try_from(self.host.clone()).map_err(io::Error::other)?;
@@ -83,7 +84,7 @@ impl Remote {
         Ok(Either::Right(Box::new(TlsConnector::from(tls).connect(name, stream).await?)))
     }
 
-    /// Sends a request over a connection of its own. An answer of more than `bytes_max` is an error.
+    /// Sends a request over a new connection. Fails if the response body is larger than `bytes_max`.
     pub(crate) async fn send(
         &self,
         mut request: Request<Full<Bytes>>,
@@ -96,15 +97,16 @@ impl Remote {
 }
 
 impl Roots {
-    /// Reads the authorities. That is done for each connection, so a file that has changed counts from the next one on.
+    /// Loads the CAs into a TLS client configuration. This runs for each connection, so changes to the file apply to
+    /// the next one.
     fn client_config(&self) -> Result<Arc<ClientConfig>, String> {
         let Self::File(file) = self else { return flotilla_proxy::certificate::client(None) };
-        let pem = std::fs::read(file).map_err(|err| format!("read {}: {err}", file.display()))?;
+        let pem = std::fs::read(file).map_err(|err| format!("failed to read {}: {err}", file.display()))?;
         flotilla_proxy::certificate::client(Some(pem)).map_err(|error| format!("{}: {error}", file.display()))
     }
 }
 
-/// Sends one request in HTTP/1.1, and reads an answer of up to `bytes_max`.
+/// Sends one HTTP/1.1 request, and reads a response body of at most `bytes_max`.
 pub(crate) async fn exchange(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     request: Request<impl Body<Data = Bytes, Error = std::convert::Infallible> + 'static>,
@@ -116,7 +118,7 @@ pub(crate) async fn exchange(
         let body = Limited::new(body, bytes_max).collect().await.map_err(|err| anyhow!(err))?;
         Ok(Response::from_parts(head, body.to_bytes()))
     });
-    // The connection moves only while it is polled, and may end before its last bytes are read.
+    // The connection makes progress only while it is polled, and may finish before the body has been read.
     tokio::select! {
         response = &mut response => response,
         _ended = connection => response.await,

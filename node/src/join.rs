@@ -1,4 +1,4 @@
-//! How a node without a cluster comes into one: it asks members to admit it until one that leads does.
+//! Joins a node to a cluster: it requests admission from the configured members until the leader grants it.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -25,18 +25,18 @@ use crate::{
 
 const ADMIT_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_secs(1);
-/// A cluster that is made later is found within this.
+/// Maximum retry delay, and so the longest time to notice a cluster that is created later.
 const RETRY_MAX: Duration = Duration::from_secs(5);
-/// Under this id the node asks to be admitted. Kept on disk, so that a node which crashed between
-/// being admitted and writing down who it is gets the same answer again instead of a second identity.
+/// The file with the id of the join request. The id is persisted so that a node that crashes after admission, but
+/// before it stores its identity, gets the same identity again instead of a second one.
 const REQUEST_FILE: &str = "join-request";
 
-/// Joins the configured cluster, however long it takes for it to be there.
+/// Joins the configured cluster, and retries until it exists and admits this node.
 pub(crate) async fn until_joined(shared: NodeContext, stop: CancellationToken) -> anyhow::Result<()> {
     let mut replica = shared.replica.clone();
     let mut backoff = RETRY;
     let mut last_error = String::new();
-    info!(members = ?shared.config.join, "waiting for a cluster: these are asked until one lets this node in");
+    info!(members = ?shared.config.join, "waiting for a cluster: retrying these members until one admits this node");
     while replica.borrow_and_update().is_none() {
         let (reply, response) = oneshot::channel();
         let request = MembershipRequest::Join { addresses: shared.config.join.clone(), reply };
@@ -44,14 +44,14 @@ pub(crate) async fn until_joined(shared: NodeContext, stop: CancellationToken) -
             shared.requests.send(request).await.ok()?;
             response.await.ok()
         };
-        // Cancel-safe: a request that was sent is served whether or not the answer is read.
+        // Cancel-safe: a request that was sent is handled whether or not the response is read.
         let response = tokio::select! {
             () = stop.cancelled() => return Ok(()),
             response = attempt => response.context("the node stopped")?,
         };
         match response {
             Ok(identity) => info!(cluster = %identity.cluster, node = %identity.node, "joined"),
-            // The same answer for an hour is one line.
+            // Log a repeated error only once.
             Err(error) if error.to_string() == last_error => {}
             Err(error) => {
                 warn!(error = %error, "not admitted yet");
@@ -68,7 +68,7 @@ pub(crate) async fn until_joined(shared: NodeContext, stop: CancellationToken) -
     Ok(())
 }
 
-/// Asks each address in turn. The error names what every one of them said.
+/// Requests admission from each address in turn. The error lists the failure of every address.
 pub(crate) async fn request_admission(
     config: &Arc<Config>,
     addresses: &[String],
@@ -76,7 +76,7 @@ pub(crate) async fn request_admission(
     let failed = |err: anyhow::Error| ApiError::JoinFailed(format!("{err:#}"));
     let rejoin = Rejoin::read(&config.data_dir).map_err(failed)?;
     let rejoining = rejoin.map(|rejoin| rejoin.to_pb(&config.data_dir)).transpose().map_err(failed)?;
-    // A node that rejoins is known by its certificate, and the token that it first came with is used up.
+    // A rejoining node authenticates with its certificate; its original join token has been used up.
     let token = match rejoining.is_some() && security::identity().is_some() {
         true => None,
         false => security::join_token(config).map_err(failed)?,
@@ -104,7 +104,8 @@ pub(crate) async fn request_admission(
                 });
             }
             Err(status) => {
-                // The fleet remembers this answer under the id of the request, and would repeat it when the name is free.
+                // The cluster caches the rejection by request id, and would repeat it even after the node name becomes
+                // free.
                 if is_final_rejection(&status) {
                     remove_request_id(&config.data_dir)
                         .map_err(|err| ApiError::JoinFailed(format!("{err:#}")))?;
@@ -120,7 +121,7 @@ pub(crate) async fn request_admission(
     }))
 }
 
-/// Whether the fleet itself has refused the node, so that it is no member whatever became of earlier attempts.
+/// Whether the cluster itself rejected the node, so that no earlier attempt can have made it a member.
 fn is_final_rejection(status: &Status) -> bool {
     let is_untrusted = || status.metadata().get("flotilla-code").is_some_and(|code| code == "E0607");
     match status.code() {
@@ -130,7 +131,7 @@ fn is_final_rejection(status: &Status) -> bool {
     }
 }
 
-/// A token is told to the cluster that it is of, and to nobody else.
+/// Sends an `Admit` request. A join token is sent only to a server whose certificate chains to the CA that the token pins.
 async fn send_admit(
     address: &str,
     token: Option<&Token>,
@@ -143,7 +144,7 @@ async fn send_admit(
         }
         None => peer::channel(address),
     };
-    let channel = channel.map_err(|_| Status::invalid_argument("not host:port"))?;
+    let channel = channel.map_err(|_| Status::invalid_argument("invalid address: expected host:port"))?;
     let mut client = ClusterClient::new(channel);
     match tokio::time::timeout(ADMIT_TIMEOUT, client.admit(request)).await {
         Ok(Err(status)) if token.is_some() && is_unknown_ca(&status) => Err(Status::unavailable(
@@ -151,11 +152,11 @@ async fn send_admit(
              rotation; `flotilla cluster token create` prints a new token",
         )),
         Ok(response) => response.map(tonic::Response::into_inner),
-        Err(_) => Err(Status::deadline_exceeded("no answer in 10 s")),
+        Err(_) => Err(Status::deadline_exceeded("no response within 10 s")),
     }
 }
 
-/// Whether a call failed because the server's certificate does not come from the expected CA.
+/// Whether a call failed because the server's certificate was not issued by the expected CA.
 fn is_unknown_ca(status: &Status) -> bool {
     let mut causes = std::iter::successors(std::error::Error::source(status), |cause| cause.source());
     causes.any(|cause| {
@@ -164,12 +165,12 @@ fn is_unknown_ca(status: &Status) -> bool {
     })
 }
 
-/// The next admission is a new one, and not the answer to an earlier one.
+/// Removes the stored request id, so that the next join is not deduplicated against an earlier one.
 pub(crate) fn remove_request_id(data_dir: &Path) -> anyhow::Result<()> {
     let path = data_dir.join(REQUEST_FILE);
     match std::fs::remove_file(&path) {
         Err(err) if err.kind() != std::io::ErrorKind::NotFound => {
-            Err(err).with_context(|| format!("remove {}", path.display()))
+            Err(err).with_context(|| format!("failed to remove {}", path.display()))
         }
         Ok(()) | Err(_) => Ok(()),
     }
@@ -181,8 +182,9 @@ fn request_id(data_dir: &Path) -> anyhow::Result<String> {
         Ok(id) if !id.is_empty() => Ok(id),
         Ok(_) | Err(_) => {
             let id = format!("join-{:032x}", rand::random::<u128>());
-            std::fs::create_dir_all(data_dir).with_context(|| format!("create {}", data_dir.display()))?;
-            std::fs::write(&path, &id).with_context(|| format!("write {}", path.display()))?;
+            std::fs::create_dir_all(data_dir)
+                .with_context(|| format!("failed to create {}", data_dir.display()))?;
+            std::fs::write(&path, &id).with_context(|| format!("failed to write {}", path.display()))?;
             Ok(id)
         }
     }

@@ -1,7 +1,8 @@
-//! What this node serves, from the first moment of the process to the last, whatever becomes of its store.
+//! The state that this node serves, for the whole lifetime of the process and independently of its Raft store.
 //!
-//! It begins with what a small file beside the store remembers, before that is opened. Then the applied fleet takes over,
-//! as soon as it is as new as that. A store that is closed, opened again or replaced changes nothing here.
+//! At startup, before the store is opened, it is the last known good state, read from a small file next to the store.
+//! The applied state replaces that as soon as it has caught up. Closing, reopening or replacing the store has no effect
+//! here.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,13 +14,13 @@ use tracing::{info, warn};
 
 use crate::{agent::RunningState, replica::Replica};
 
-/// Shortest pause between two writes of the file that remembers what the node serves.
+/// Minimum time between two writes of the last known good state.
 const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause after a write is at least this many times as long as the write took, so that thousands of apps that change
 /// all the time do not keep the disk busy.
 const WRITE_INTERVAL_FACTOR: u32 = 20;
 
-/// What the node is asked to serve, and what runs on it. Cheap to clone.
+/// The desired state of this node, and what is running on it. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct ServingState {
     pub(crate) desired: watch::Sender<LastKnownGood>,
@@ -27,12 +28,12 @@ pub(crate) struct ServingState {
 }
 
 impl ServingState {
-    /// Whether the agent has acted on all that the node remembered at its start.
+    /// Whether the agent has applied the state that the node started with.
     pub(crate) fn has_started(&self) -> bool {
         self.running.borrow().applied > 0
     }
 
-    /// Hands on what the replica has applied.
+    /// Publishes the replica's applied state as the desired state.
     pub(crate) async fn publish_applied(self, replica: Arc<Replica>) -> anyhow::Result<()> {
         let mut fleet = replica.fleet.clone();
         loop {
@@ -42,7 +43,7 @@ impl ServingState {
                     *served = LastKnownGood { identity: replica.identity.clone(), fleet: applied };
                     return true;
                 }
-                // Without a quorum the store may stay behind for a long time, and still have what the file lacks.
+                // Without a quorum the store may lag for a long time, but it may still have data that the file lacks.
                 let Some(completed) = served.fleet.completed_from(&applied) else { return false };
                 served.fleet = Arc::new(completed);
                 true
@@ -52,17 +53,17 @@ impl ServingState {
     }
 }
 
-/// Whether `now` is what the node of `identity` shall serve from now on. PURE.
+/// Whether the state that the node `identity` has applied replaces the state that is being served. PURE.
 fn supersedes(served: &LastKnownGood, identity: &Identity, applied: &Fleet) -> bool {
-    // The log comes back entry by entry. Under a new id its indexes may be those of another history, and it is current from
-    // the entry on that admitted the node.
+    // The log is replayed entry by entry. After a change of node id, its indexes may belong to a different history, so
+    // it counts as current from the entry that admitted the node.
     match (&served.identity.cluster, served.identity.node) == (&identity.cluster, identity.node) {
         true => applied.index >= served.fleet.index,
         false => applied.members.contains_key(&identity.node),
     }
 }
 
-/// Keeps the file up to date. One that cannot be written is said once; the node goes on.
+/// Keeps the last known good state on disk up to date. A write failure is logged once, and does not stop the node.
 pub(crate) async fn persist(
     mut file: LastKnownGoodFile,
     mut desired: watch::Receiver<LastKnownGood>,
@@ -71,7 +72,7 @@ pub(crate) async fn persist(
     let mut written: Option<LastKnownGood> = None;
     let mut last_write_ok = true;
     loop {
-        // What is asked up to here is written once more.
+        // After cancellation, the latest state is written one last time.
         let is_last = stop.is_cancelled();
         let LastKnownGood { identity, fleet } = desired.borrow_and_update().clone();
         let current = LastKnownGood { fleet: Arc::new(fleet.node_view(identity.node)), identity };
@@ -81,18 +82,19 @@ pub(crate) async fn persist(
                 let result = file.write(&current);
                 (file, current, result)
             });
-            let (returned_file, current, result) = task.await.context("write what is served")?;
+            let (returned_file, current, result) =
+                task.await.context("failed to write the last known good state")?;
             file = returned_file;
             match result {
                 Ok(()) => {
                     if !last_write_ok {
-                        info!("what this node serves is on disk again");
+                        info!("writing the last known good state succeeded again");
                     }
                     (written, last_write_ok) = (Some(current), true);
                 }
                 Err(error) => {
                     if last_write_ok {
-                        warn!(%error, "what this node serves is not on disk: after a restart it may begin with something older");
+                        warn!(%error, "failed to write the last known good state: the node may start with an older state after a restart");
                     }
                     last_write_ok = false;
                 }
@@ -102,12 +104,12 @@ pub(crate) async fn persist(
             return Ok(());
         }
         let pause = MIN_WRITE_INTERVAL.max(start.elapsed() * WRITE_INTERVAL_FACTOR);
-        // Cancel-safe: the next round looks at what there is then.
+        // Cancel-safe: the next iteration reads the latest state.
         tokio::select! {
             () = stop.cancelled() => continue,
             () = tokio::time::sleep(pause) => {}
         }
-        // Cancel-safe: watch channels remember that they changed.
+        // Cancel-safe: a watch channel keeps its changed flag.
         tokio::select! {
             () = stop.cancelled() => {}
             changed = desired.changed(), if last_write_ok => if changed.is_err() { return Ok(()) },
@@ -116,7 +118,7 @@ pub(crate) async fn persist(
     }
 }
 
-/// Most log entries are not about this node.
+/// Whether the state differs in more than its index and time. Most log entries do not affect this node.
 fn has_changed(written: &LastKnownGood, current: &LastKnownGood) -> bool {
     let Fleet { index, time, .. } = *written.fleet;
     let normalized = Fleet { index, time, ..Fleet::clone(&current.fleet) };

@@ -1,4 +1,4 @@
-//! The one answer to "is this node led, and since when", for `/readyz`, metrics, the cluster's status and the log.
+//! Tracks whether this node has a leader, and since when, for `/readyz`, metrics, the cluster status and the log.
 
 use std::{
     sync::{Arc, PoisonError},
@@ -11,12 +11,12 @@ use tracing::{info, warn};
 
 use crate::replica::Replica;
 
-/// The leader of a node, or the lack of one.
+/// A node's current leader, if any, and when that last changed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LeaderStatus {
-    /// The leader that answers this node and has a majority, which may be the node itself; `None`: there is none.
+    /// The leader that responds to this node and has a quorum, which may be the node itself; `None` if there is none.
     pub(crate) leader: Option<NodeId>,
-    /// When the node noticed that, or started.
+    /// When the node observed the last change of `leader`, or when it started.
     pub(crate) since: Instant,
 }
 
@@ -30,29 +30,29 @@ impl LeaderStatus {
         match self.leader {
             Some(leader) => format!("led by {} for {elapsed}", fleet.node_name(leader)),
             None => format!(
-                "not led for {elapsed}; traffic goes on, and changes wait for a leader with a majority"
+                "no leader for {elapsed}; traffic continues, but changes wait for a leader with a quorum"
             ),
         }
     }
 }
 
 impl Replica {
-    /// Returns who leads this node now, and logs it if that has changed.
+    /// Returns this node's current leader status, and logs it if it has changed.
     pub(crate) fn leader_status(&self) -> LeaderStatus {
         let leader = self.leader().filter(|_| self.has_live_leader());
         let mut status = self.leader_status.lock().unwrap_or_else(PoisonError::into_inner);
         if status.leader != leader {
             *status = LeaderStatus::new(leader);
             match leader {
-                Some(leader) => info!(%leader, "this node is led"),
-                None => warn!("this node is not led, and serves on what it has"),
+                Some(leader) => info!(%leader, "this node has a leader"),
+                None => warn!("this node has no leader, and keeps serving its current configuration"),
             }
         }
         *status
     }
 }
 
-/// Notices changes while nobody asks.
+/// Polls the leader status at every heartbeat, so that changes are recorded even if nothing else reads it.
 pub(crate) async fn watch(replica: Arc<Replica>) -> anyhow::Result<()> {
     loop {
         replica.leader_status();

@@ -1,21 +1,21 @@
 //! A member of the fleet: data plane, Raft member, agent and coordinator in one process.
 //!
-//! This is the only crate that knows the three below it: what the cluster agrees on (`flotilla-raft-store`), the
-//! contract of a node (`flotilla-api`) and the data plane (`flotilla-proxy`). Start with [`run`]; read `node.rs`,
+//! This is the only crate that depends on all three lower layers: the replicated state (`flotilla-raft-store`), the
+//! node API (`flotilla-api`) and the data plane (`flotilla-proxy`). Start with [`run`], then read `node.rs`,
 //! `rollout/plan.rs` and `agent/plan.rs`.
 
 #[cfg(test)]
 #[macro_use(test)]
 extern crate flotilla_panics as tokio;
 
-// A process, from its settings to its parts.
+// Configuration and process setup.
 mod check;
 pub mod config;
 mod extensions;
 mod node;
 mod standalone;
 
-// The way into a cluster, and back into it.
+// Creating, joining and rejoining a cluster.
 mod bootstrap;
 mod duplicate_identity;
 mod join;
@@ -31,14 +31,14 @@ mod membership;
 mod peer;
 mod replica;
 
-// What the leader decides.
+// Controllers that run on the leader.
 mod balancer;
 mod certificates;
 mod reports;
 mod rollout;
 mod teams;
 
-// What every node does about it.
+// Applying the desired state on every node.
 mod agent;
 mod balancer_addresses;
 mod containers;
@@ -46,20 +46,20 @@ mod last_known_good;
 mod load;
 mod wasm_modules;
 
-// What people and programs ask.
+// The gRPC and HTTP APIs.
 mod admin;
 mod convert;
 mod diagnostics;
 mod http;
 mod server;
 
-// What a node tells of itself.
+// Observability.
 mod logging;
 mod metrics;
 mod otlp;
 mod traffic_history;
 
-// The machine below all that.
+// Operating system and I/O helpers.
 mod allocator;
 mod clock;
 mod data_dir;
@@ -83,7 +83,7 @@ pub use diagnostics::{
     preflight::{HostInfo, check_host},
 };
 pub use extensions::extend;
-/// What layers, signers and balance strategies are made with.
+/// The data plane, with the types needed to implement layers, signers and load balancing strategies.
 pub use flotilla_proxy as proxy;
 pub use flotilla_proxy::Extensions;
 /// Settings of [`Standalone`].

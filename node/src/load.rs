@@ -1,4 +1,4 @@
-//! Measures the load of this node for every report: new sessions, connections, processor time.
+//! Measures this node's load for its reports to the leader: new sessions, connections and CPU time.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -15,17 +15,17 @@ use tokio::time::Instant;
 
 use crate::rollout::observed::{AppLoad, Baseline, NodeLoad};
 
-/// Shortest time over which rates are measured: less would be noise.
+/// Minimum length of the window over which rates are measured; shorter ones are too noisy.
 const WINDOW: Duration = Duration::from_secs(1);
-/// How far back the load goes that a rollout is compared with.
+/// How much load history is kept as the baseline for a rollout.
 const BASELINE_PERIOD: Duration = Duration::from_secs(10);
-/// How long an app must have had requests without a pause before they are expected to go on.
+/// How long an app must have had continuous requests before its traffic counts as steady.
 const STEADY_PERIOD: Duration = Duration::from_secs(2);
 
 pub(crate) struct LoadMeter {
-    /// When the current window began.
-    /// Sessions of each app that had begun when the window did.
+    /// When the current window started.
     window_start: Instant,
+    /// Each app's total number of started sessions at the start of the current window.
     started: BTreeMap<AppName, u64>,
     cpu_time: Duration,
     /// New sessions per second of each app in the last full window.
@@ -37,7 +37,7 @@ pub(crate) struct LoadMeter {
     history: VecDeque<PastWindow>,
 }
 
-/// A finished window with the number of sessions that began in it; apps that were idle are missing.
+/// A finished window, with the number of sessions that each app started in it. Idle apps are omitted.
 struct PastWindow {
     duration: Duration,
     started: BTreeMap<AppName, u64>,
@@ -88,7 +88,7 @@ impl LoadMeter {
         }
     }
 
-    /// Closes the current window if it is long enough, and begins a new one.
+    /// Closes the current window if it is long enough, and starts a new one.
     fn advance_window(&mut self, now: Instant, started: BTreeMap<AppName, u64>) {
         let window = now.duration_since(self.window_start);
         if window < WINDOW {
@@ -97,7 +97,7 @@ impl LoadMeter {
         let millis = u64::try_from(window.as_millis()).unwrap_or(u64::MAX).max(1);
         let counts = started.iter().map(|(app, started)| {
             let previous = self.started.get(app).copied().unwrap_or(0);
-            // The count of an app that was removed and came back starts at 0 again.
+            // The count restarts at 0 if an app is removed and added again.
             (app.clone(), started.saturating_sub(previous))
         });
         let counts: BTreeMap<AppName, u64> = counts.filter(|(_, count)| *count > 0).collect();
@@ -129,18 +129,18 @@ fn compute_baseline(past: &VecDeque<PastWindow>, app: &AppName) -> Baseline {
         total += count;
         since_first = if count > 0 { elapsed } else { since_first };
     }
-    // Nothing counts as steady without a history that goes back far enough.
+    // Traffic is not steady until there is enough history.
     let min_rate = least.filter(|_| elapsed >= STEADY_PERIOD).unwrap_or(0);
     Baseline { requests: per_minute(total, since_first), min_rate, rejected: 0 }
 }
 
-/// Rate per minute that `count` events in this time amount to.
+/// Converts `count` events in `time` to a rate per minute.
 pub(crate) fn per_minute(count: u64, time: Duration) -> u64 {
     let count = u128::from(count) * 60_000 / time.as_millis().max(1);
     u64::try_from(count).unwrap_or(u64::MAX)
 }
 
-/// Processor time that this process has used, user and system.
+/// The user and system CPU time that this process has used.
 fn process_cpu_time() -> Duration {
     let Ok(usage) = getrusage(UsageWho::RUSAGE_SELF) else { return Duration::ZERO };
     let micros = usage.user_time().num_microseconds() + usage.system_time().num_microseconds();
@@ -156,13 +156,13 @@ mod tests {
     #[test]
     fn the_baseline_is_steady_only_if_requests_arrived_continuously() {
         let web = AppName::parse("web").unwrap();
-        // The cases: requests in each second, newest first; requests per minute; the least per minute.
+        // The cases: requests in each second, newest first; requests per minute; the minimum rate per minute.
         for (seconds, requests, min_rate) in [
             (&[][..], 0, 0),
             (&[0, 0, 0, 0, 0], 0, 0),
             (&[90, 110, 90, 110], 6000, 5400),
             (&[90, 110, 0, 0, 0], 6000, 5400),
-            // The app has only begun, or stopped for a while.
+            // The traffic has just started, or has paused.
             (&[100], 6000, 0),
             (&[100, 0, 0], 6000, 0),
             (&[0, 0, 300, 0, 0], 6000, 0),
@@ -179,7 +179,7 @@ mod tests {
 
     #[test]
     fn a_node_reports_overload_when_memory_is_low() {
-        // One byte is too little for every process.
+        // Every process exceeds a budget of one byte.
         for (memory_budget, expected) in [(Some(1), true), (Some(0), false)] {
             let config = ProxyConfig { workers: 1, memory_budget, ..ProxyConfig::default() };
             let proxy = Proxy::start(config).unwrap();

@@ -1,4 +1,4 @@
-//! Log lines: which of them are written to stderr, and whether as text or JSON.
+//! Sets up logging to stderr: the log filter, and text or JSON format.
 
 use std::{
     collections::VecDeque,
@@ -12,21 +12,21 @@ use crate::config::{Config, LogFormat};
 
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 
-/// Programs and libraries whose log lines may be asked for by name alone.
+/// Prefixes of the log targets that a filter may name without a level.
 const KNOWN_TARGETS: [&str; 11] =
     ["flotilla", "cel", "h2", "hickory", "hyper", "openraft", "rustls", "sled", "tokio", "tonic", "tower"];
 
-/// Checks a log filter and returns it in the logger's own form. It is a level, or levels by the source of the lines
-/// (`flotilla_node=debug,info`); an empty one means `info`.
+/// Validates a log filter and returns it in normalized form. A filter is a level, or levels per target
+/// (`flotilla_node=debug,info`); an empty filter means `info`.
 ///
-/// Without this check the logger would take any word for the name of a program, which then writes no lines.
+/// Without this check, a misspelled level would be parsed as a target name, and nothing would be logged.
 ///
 /// # Errors
 ///
-/// Names the word that is no level, and lists the levels.
+/// Fails if the filter is invalid. For an unknown level, the error names it and lists the valid levels.
 pub fn log_filter(input: &str) -> Result<String, String> {
     let parts = input.split(',').map(str::trim).filter(|part| !part.is_empty());
-    // Spans and their fields have commas of their own.
+    // Span and field filters contain commas, so they cannot be split.
     let filter = match input.contains(['[', '{']) {
         true => input.to_owned(),
         false => parts.map(directive).collect::<Result<Vec<_>, _>>()?.join(","),
@@ -57,15 +57,15 @@ fn directive(part: &str) -> Result<String, String> {
             Ok(word.to_owned())
         }
         (_, None) => Err(format!(
-            "`{word}` is not a log level: write one of {}, or a level for a part, as in \"flotilla_node=debug,info\"",
+            "`{word}` is not a log level: write one of {}, or a level per module, as in \"flotilla_node=debug,info\"",
             LEVELS.join(", ")
         )),
     }
 }
 
-/// Leaves out what the Raft library tells, unless the filter asks for it or for the details of everything. Those lines
-/// are for people who work on Raft: they are long, and call it an error when a new member is not there yet. The node
-/// says itself what becomes of its cluster, and why it stops when Raft does.
+/// Turns off openraft's logs, unless the filter names `openraft` or sets `debug` or `trace` globally. Those logs are
+/// meant for Raft developers: they are verbose, and report an error when a new member is not up yet. The node itself
+/// logs cluster changes, and why it stops if Raft fails.
 fn without_raft(filter: &str) -> String {
     let is_verbose = |part: &str| matches!(part.trim(), "debug" | "trace" | "4" | "5");
     match filter.contains("openraft") || filter.split(',').any(is_verbose) {
@@ -74,10 +74,10 @@ fn without_raft(filter: &str) -> String {
     }
 }
 
-/// Largest size of the lines that are kept for bug reports, in bytes.
+/// Maximum total size of the log lines that are kept for bug reports, in bytes.
 const RECENT_BYTES_MAX: usize = 1 << 20;
 
-/// The latest lines of the log of this process.
+/// The most recent log lines of this process.
 static RECENT: Mutex<RecentLines> = Mutex::new(RecentLines { lines: VecDeque::new(), bytes: 0 });
 
 struct RecentLines {
@@ -85,7 +85,7 @@ struct RecentLines {
     bytes: usize,
 }
 
-/// Keeps what is written to it as one line.
+/// A writer that stores each write as one line in `RECENT`.
 struct RecentLinesWriter;
 
 impl io::Write for RecentLinesWriter {
@@ -106,7 +106,7 @@ impl io::Write for RecentLinesWriter {
     }
 }
 
-/// The latest lines of the log, oldest first.
+/// Returns the most recent log lines, oldest first.
 pub(crate) fn recent() -> String {
     let recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
     recent.lines.iter().map(|line| String::from_utf8_lossy(line)).collect()
@@ -122,7 +122,7 @@ pub(crate) fn init(config: &Config) -> anyhow::Result<()> {
         LogFormat::Text => builder.with_ansi(false).try_init(),
         LogFormat::Json => builder.json().flatten_event(true).try_init(),
     }
-    .map_err(|err| anyhow::anyhow!("start logging: {err}"))
+    .map_err(|err| anyhow::anyhow!("failed to initialize logging: {err}"))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Tells the fleet about a member that came back with another address, version or label, until the fleet knows.
+//! Updates this node's member record in the fleet after a restart with a different address, version or label.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,21 +10,21 @@ use tracing::{debug, info};
 use crate::{convert, peer, replica::Replica};
 
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the leader may take to reach a node that has just joined.
+/// How long to wait for the leader to contact a node that has just joined.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the previous process under this identity may still seem to be there, in heartbeats.
+/// How long the previous process with this node id may still appear to be alive, in heartbeats.
 const DUPLICATE_GRACE_HEARTBEATS: u32 = 20;
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
-/// Announces this node whenever its record in the fleet is out of date. `seeds` are addresses that may lead to a
-/// member when every other address is out of date.
+/// Announces this node whenever its member record is out of date. `seeds` are fallback addresses for reaching a member
+/// when all recorded addresses are out of date.
 pub(crate) async fn run(replica: Arc<Replica>, seeds: Vec<String>) -> anyhow::Result<()> {
     let mut fleet = replica.fleet.clone();
     let mut backoff = replica.heartbeat * 2;
     let mut duplicate_since = None;
     loop {
         let recorded = fleet.borrow_and_update().members.get(&replica.me()).cloned();
-        // A node that has heard nothing yet may have joined under an address at which nobody finds it.
+        // A node that has received no member record yet may have joined with an unreachable address.
         let wanted = recorded
             .as_deref()
             .map_or_else(|| replica.member.clone(), |recorded| updated_record(recorded, &replica.member));
@@ -53,16 +53,16 @@ pub(crate) async fn run(replica: Arc<Replica>, seeds: Vec<String>) -> anyhow::Re
                     fleet.members.get(&replica.me()).is_some_and(|recorded| **recorded == wanted)
                 };
                 let mut metrics = replica.raft.metrics();
-                // Cancel-safe: watch channels remember that they changed.
+                // Cancel-safe: watch channels keep their changed flag.
                 tokio::select! {
                     recorded = fleet.wait_for(is_updated) => drop(recorded?),
-                    // Until the leader knows a new version, it refuses what only that knows.
+                    // Retry with a new leader: until it has this node's new version, it rejects features that need it.
                     new = metrics.wait_for(|now| now.current_leader.is_some() && now.current_leader != leader) => {
                         drop(new?);
                         backoff = replica.heartbeat * 2;
                     }
-                    // Each announcement is an entry in the log, and a refusal lasts: another node has the name, for
-                    // example.
+                    // Back off: each announcement is a log entry, and a rejection can be permanent, for example if
+                    // another node has the name.
                     () = tokio::time::sleep(backoff) => backoff = (backoff * 2).min(BACKOFF_MAX),
                 }
             }
@@ -70,26 +70,26 @@ pub(crate) async fn run(replica: Arc<Replica>, seeds: Vec<String>) -> anyhow::Re
     }
 }
 
-/// The member record as this node wants it. Only the node's own part changes: whether it is cordoned is not its
-/// business.
+/// Returns the member record with this node's own fields updated. Availability and drain state belong to the cluster
+/// and are kept.
 fn updated_record(recorded: &Member, local: &Member) -> Member {
     Member { availability: recorded.availability, drain: recorded.drain, ..local.clone() }
 }
 
-/// Answer of the leader to an announcement, if the leader was reached.
+/// The outcome of an announcement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AnnounceOutcome {
     Accepted,
-    /// Another process runs under the same identity.
+    /// Another process is running with the same node id.
     Duplicate,
     Failed,
 }
 
-/// Error of a process that has to end because another one was there first.
+/// Returns the fatal error message for a process whose node id is already in use by another process.
 pub(crate) fn duplicate_identity_error(replica: &Replica) -> String {
     format!(
-        "another process runs as node {} ({}) of this cluster: the data directory was copied from its machine. Give this \
-         one an empty data directory and a name of its own, and let it join",
+        "another process is already running as node {} ({}) of this cluster: this data directory was copied from its \
+         host. Start this node with an empty data directory and a unique name, then join the cluster",
         replica.identity.node_name,
         replica.me()
     )
@@ -100,7 +100,7 @@ async fn announce(replica: &Replica, seeds: &[String], member: Member) -> Announ
         let change = Change::UpdateMember { node: replica.me(), member };
         match replica.propose(None, change).await {
             Ok(result) => info!(answer = ?result, "own member record updated"),
-            Err(err) => debug!(error = %err, "own member record not updated yet"),
+            Err(err) => debug!(error = %err, "failed to update own member record"),
         }
         return AnnounceOutcome::Accepted;
     }
@@ -126,7 +126,7 @@ async fn announce(replica: &Replica, seeds: &[String], member: Member) -> Announ
 }
 
 impl AnnounceOutcome {
-    /// Combines the answers of two members. Only the leader knows of doubles, so that answer wins.
+    /// Merges the outcomes from two members. Only the leader detects duplicates, so `Duplicate` takes precedence.
     fn merge(self, other: Self) -> Self {
         match (self, other) {
             (Self::Duplicate, _) | (_, Self::Duplicate) => Self::Duplicate,
@@ -143,13 +143,13 @@ async fn send(
     match tokio::time::timeout(TIMEOUT, client.announce(request)).await {
         Ok(Ok(_)) => AnnounceOutcome::Accepted,
         Ok(Err(status)) => {
-            debug!(error = %status, "announcement refused");
+            debug!(error = %status, "announcement failed");
             let is_duplicate = status.metadata().get("flotilla-code").is_some_and(|code| code == "E0504")
                 && status.code() == tonic::Code::AlreadyExists;
             if is_duplicate { AnnounceOutcome::Duplicate } else { AnnounceOutcome::Failed }
         }
         Err(_) => {
-            debug!("announcement not answered");
+            debug!("announcement timed out");
             AnnounceOutcome::Failed
         }
     }

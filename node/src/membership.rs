@@ -1,8 +1,8 @@
-//! Which members vote. The leader brings every member of the fleet into Raft as a learner, and
-//! promotes as many as keep the region writable through the most failures.
+//! Decides which members are voters. The leader adds every member of the fleet to Raft as a learner, and promotes as
+//! many as keep the region writable through the most failures.
 //!
-//! One worker, one change at a time: concurrent membership changes may legally leave a joint
-//! configuration behind (openraft's FAQ), and a joint configuration that is found is finished first.
+//! One task makes one change at a time, because concurrent membership changes can leave a joint configuration behind
+//! (see openraft's FAQ). A leftover joint configuration is finished first.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,13 +17,13 @@ use tracing::{info, warn};
 
 use crate::{replica::Replica, reports::Reports};
 
-/// More voters make every commit slower and tolerate failures that nobody plans for.
+/// Maximum number of voters. More would slow down every commit, and only tolerate unrealistic failures.
 pub(crate) const VOTERS_MAX: usize = 5;
-/// A learner this close to the leader's log has caught up.
+/// A learner that is within this many entries of the leader's log has caught up.
 const CAUGHT_UP_ENTRIES: u64 = 100;
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A node that is silent is looked at again, though nothing happens.
+/// How often the membership is re-evaluated without an event, to notice nodes that have stopped reporting.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,13 +33,13 @@ pub(crate) enum MembershipChange {
         address: String,
     },
     SetVoters(BTreeSet<NodeId>),
-    /// Takes a node out of the fleet whose drain is over and that has no vote. The node still hears of it.
+    /// Marks a drained non-voter as having left the fleet. The entry is still replicated to that node.
     MarkLeft(NodeId),
-    /// Stops replicating to a node that has left and is silent.
+    /// Stops replicating to a node that has left and no longer reports.
     RemoveLearner(NodeId),
 }
 
-/// What the decision needs to know of one member.
+/// The facts about one member that the choice of voters depends on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct VoterCandidate {
     pub(crate) zone: String,
@@ -48,11 +48,11 @@ pub(crate) struct VoterCandidate {
     pub(crate) live: bool,
     /// Whether the member is live and has nearly all of the leader's log.
     pub(crate) promotable: bool,
-    /// Whether the member has been down for so long that its vote goes to another.
+    /// Whether the member has been down long enough to be replaced as a voter.
     pub(crate) lost: bool,
-    /// Whether the member's drain is over and it shall leave the cluster.
+    /// Whether the member's drain has finished and it is to leave the cluster.
     pub(crate) leaving: bool,
-    /// Whether people want the member to vote.
+    /// Whether an operator wants the member to be a voter.
     pub(crate) preference: VoterPreference,
 }
 
@@ -62,13 +62,13 @@ pub(crate) struct RaftMembership {
     pub(crate) leader: NodeId,
     pub(crate) voters: BTreeSet<NodeId>,
     pub(crate) learners: BTreeSet<NodeId>,
-    /// Members of Raft that have left the fleet and do not report any more.
+    /// Learners that have left the fleet and no longer report.
     pub(crate) departed: BTreeSet<NodeId>,
-    /// A change of voters was begun and not finished.
+    /// Whether a voter change is unfinished, so that Raft is in a joint configuration.
     pub(crate) joint: bool,
 }
 
-/// The next change, if any. Same inputs, same answer; `None` once the membership is as it should be.
+/// Returns the next membership change; `None` if none is needed. The result is deterministic.
 pub(crate) fn plan(
     candidates: &BTreeMap<NodeId, VoterCandidate>,
     current: &RaftMembership,
@@ -95,12 +95,12 @@ pub(crate) fn plan(
         .map(|node| MembershipChange::RemoveLearner(*node))
 }
 
-/// The voters there should be: an odd number, at most five, over as many zones as possible. Those who
-/// vote already keep their vote as long as they are members, so a restart moves nothing; one that is
-/// lost gives it to a learner that is ready, and one that leaves gives it up, the leader last.
+/// Returns the desired voters: an odd number, at most five, spread over as many zones as possible. Existing voters are
+/// kept while they are members, so a restart changes nothing. A lost voter is replaced by a promotable learner, and
+/// leaving voters are demoted, the leader last.
 ///
-/// Every change of voters is a joint one (Raft §6): until it is done both majorities must agree, so the
-/// new vote counts before the old one is gone. A set of which no majority is alive is never asked for.
+/// Every voter change uses joint consensus (Raft §6): both majorities must agree until it completes, so a new voter
+/// counts before the old one is removed. A set without a live majority is never proposed.
 fn desired_voters(
     candidates: &BTreeMap<NodeId, VoterCandidate>,
     current: &RaftMembership,
@@ -115,7 +115,7 @@ fn desired_voters(
         .map(|(&node, _)| node)
         .collect();
     let mut chosen = existing.clone();
-    // One at a time: what becomes of it is seen before the next.
+    // Remove at most one voter, and observe the result before the next change.
     let leaving = existing.iter().filter(|node| must_be_demoted(&candidates[node]));
     let lost = existing.iter().filter(|node| candidates[node].lost);
     if let Some(demoted) = leaving.copied().min_by_key(|node| (*node == current.leader, *node)) {
@@ -148,8 +148,8 @@ fn desired_voters(
     if live > chosen.len() / 2 { chosen } else { existing }
 }
 
-/// How many voters there should be, with `voters` that stay and `fit` that could be added. An even number tolerates no
-/// more failures than the odd one below it.
+/// Returns how many voters there should be, given `voters` that stay and `promotable` learners. An even number
+/// tolerates no more failures than the odd number below it.
 fn target_voter_count(voters: usize, promotable: usize) -> usize {
     let odd = |count: usize| if count.is_multiple_of(2) { count.saturating_sub(1) } else { count };
     odd((voters + promotable).min(VOTERS_MAX)).max(voters.min(VOTERS_MAX))
@@ -167,7 +167,7 @@ fn count_in_zone(
     voters.iter().filter(|node| candidates[*node].zone == zone).count()
 }
 
-/// Runs on every node; acts while it leads.
+/// Runs the membership controller on every node. It acts only while the node is the leader.
 pub(crate) async fn run(replica: Arc<Replica>) -> anyhow::Result<()> {
     let mut fleet = replica.fleet.clone();
     let mut metrics = replica.raft.metrics();
@@ -192,14 +192,15 @@ pub(crate) async fn run(replica: Arc<Replica>) -> anyhow::Result<()> {
             match tokio::time::timeout(CHANGE_TIMEOUT, apply_change(&replica, &change)).await {
                 Ok(Ok(())) => info!(?change, "membership changed"),
                 Ok(Err(err)) => {
-                    warn!(error = %err, ?change, "membership change refused");
-                    // While an earlier change is under way the answer is the same at once, and comes with news of Raft.
+                    warn!(error = %err, ?change, "failed to change the membership");
+                    // While an earlier change is in progress, a retry fails immediately and triggers another metrics
+                    // update.
                     tokio::time::sleep(replica.heartbeat).await;
                 }
-                Err(_) => warn!(?change, "membership change timed out; its outcome will show"),
+                Err(_) => warn!(?change, "membership change timed out; it may still be applied"),
             }
         }
-        // Cancel-safe: watch channels and intervals remember.
+        // Cancel-safe: watch channels and intervals keep their state.
         tokio::select! {
             // As in `rollout`.
             biased;
@@ -288,7 +289,7 @@ fn candidates(
 mod tests {
     use super::*;
 
-    /// `members`: id, zone, fit. `voters` and `learners`: ids.
+    /// Each of `members` is an id, a zone and whether it is promotable. `voters` and `learners` are ids.
     fn check(
         members: &[(u64, &str, bool)],
         voters: &[u64],
@@ -372,8 +373,8 @@ mod tests {
         assert_eq!(plan(&candidates, &current), set_voters(&[1]));
     }
 
-    /// Members as `id zone` with `down`, `lost`, `slow`, `leaves`, `promoted` or `demoted`; the first voter leads. What happens,
-    /// applied until nothing is left to do.
+    /// Applies planned changes until none is left, and returns them. Each member is `id zone`, optionally followed by
+    /// `down`, `lost`, `slow`, `leaves`, `promoted` or `demoted`. The first voter is the leader.
     fn simulate(members: &[&str], voters: &[u64]) -> Vec<String> {
         let mut candidates = BTreeMap::new();
         for line in members {
@@ -401,7 +402,7 @@ mod tests {
         let mut current = RaftMembership { leader, voters, learners, ..RaftMembership::default() };
         let mut steps = Vec::new();
         while let Some(change) = plan(&candidates, &current) {
-            assert!(steps.len() < 9, "it goes in circles: {steps:?}");
+            assert!(steps.len() < 9, "the plan does not converge: {steps:?}");
             match change {
                 MembershipChange::AddLearner { node, .. } => {
                     steps.push(format!("learn {node}"));
@@ -411,11 +412,14 @@ mod tests {
                     let quorum = |of: &BTreeSet<NodeId>| {
                         of.iter().filter(|node| candidates[*node].live).count() > of.len() / 2
                     };
-                    assert!(quorum(&current.voters) && quorum(&voters), "{voters:?} cannot be agreed on");
+                    assert!(
+                        quorum(&current.voters) && quorum(&voters),
+                        "no quorum for the change to {voters:?}"
+                    );
                     steps.push(format!("voters {:?}", voters.iter().map(|node| node.0).collect::<Vec<_>>()));
                     current.learners.extend(current.voters.difference(&voters));
                     current.learners.retain(|node| !voters.contains(node));
-                    // The leader that gave up its vote is followed by another.
+                    // A demoted leader is replaced by another voter.
                     current.leader = *voters.first().unwrap();
                     current.voters = voters;
                 }
@@ -437,7 +441,7 @@ mod tests {
     fn a_lost_voter_is_replaced_by_a_caught_up_learner() {
         let none: [&str; 0] = [];
         assert_eq!(simulate(&["1 a", "2 b", "3 c lost", "4 d"], &[1, 2, 3]), ["voters [1, 2, 4]"]);
-        // Not before the grace is over, not to one that lags, and not when there is no other.
+        // No replacement during the grace period, by a lagging learner, or without a learner.
         assert_eq!(simulate(&["1 a", "2 b", "3 c down", "4 d"], &[1, 2, 3]), none);
         assert_eq!(simulate(&["1 a", "2 b", "3 c lost", "4 d slow"], &[1, 2, 3]), none);
         assert_eq!(simulate(&["1 a", "2 b", "3 c lost"], &[1, 2, 3]), none);
@@ -463,7 +467,7 @@ mod tests {
         assert_eq!(simulate(&["1 a", "2 b", "3 c demoted", "4 d"], &[1, 2, 3]), ["voters [1, 2, 4]"]);
         assert_eq!(simulate(&["1 a", "2 b", "3 c demoted"], &[1, 2, 3]), ["voters [1, 2]"]);
         assert_eq!(simulate(&["1 a demoted"], &[1]), none);
-        // The one that makes room is neither the leader nor promoted itself, and shares its zone if possible.
+        // The replaced voter is neither the leader nor promoted, and shares its zone with another voter if possible.
         assert_eq!(simulate(&["1 a", "2 b", "3 c", "4 d promoted"], &[1, 2, 3]), ["voters [1, 2, 4]"]);
         assert_eq!(simulate(&["1 a", "2 a", "3 c", "4 d promoted"], &[1, 2, 3]), ["voters [1, 3, 4]"]);
         let all = ["1 a", "2 b promoted", "3 c promoted", "4 d promoted"];
@@ -475,7 +479,7 @@ mod tests {
     fn a_voter_is_not_removed_if_that_would_lose_the_quorum() {
         let none: [&str; 0] = [];
         assert_eq!(simulate(&["1 a", "2 b leaves", "3 c down"], &[1, 2, 3]), none);
-        // The dead one may go.
+        // The node that is down can be removed.
         let dead = ["voters [1, 2]", "dismiss 3", "forget 3"];
         assert_eq!(simulate(&["1 a", "2 b", "3 c down leaves"], &[1, 2, 3]), dead);
     }

@@ -1,4 +1,4 @@
-//! The node's own metrics, and the exporter for all of them. `families` says what each of them means.
+//! The node's own metrics, and the exporter for all metrics of the process. `families` describes each metric.
 
 use std::{collections::HashSet, time::Duration};
 
@@ -22,21 +22,21 @@ use registry::Registry;
 pub(crate) use registry::samples::{Sample, Samples, Value};
 pub(crate) use rollouts::{RolloutOutcome, TrackedRollouts};
 
-/// Bounds of latency histograms in seconds, from half a millisecond, which a healthy proxy takes, to the longest wait
-/// worth telling apart.
+/// Bucket bounds of latency histograms in seconds, from the half millisecond of a healthy proxy to the longest delay
+/// worth distinguishing.
 const LATENCY_BUCKETS: [f64; 14] =
     [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
-/// Gauge of the replicas that apps should have. Only scaled apps have one.
+/// Name of the gauge of an app's desired replica count. Only scaled apps have a series.
 const REPLICAS_WANTED: &str = "flotilla_app_replicas_wanted";
 
-/// Gauge of those who read the requests of this node.
+/// Name of the gauge of clients that are streaming this node's access log.
 const TAP_SESSIONS: &str = "flotilla_tap_sessions_active";
 
 #[derive(Clone)]
 pub(crate) struct Exporter(Registry);
 
-/// A counter or a gauge as it is now.
+/// The current value of a counter or gauge.
 #[derive(Clone, Debug)]
 pub(crate) struct MetricReading {
     pub(crate) key: metrics::Key,
@@ -48,7 +48,7 @@ impl MetricReading {
         self.key.labels().find(|label| label.key() == name).map(metrics::Label::value)
     }
 
-    /// The value of something that is counted.
+    /// The value as an integer count.
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is a count")]
     pub(crate) fn count(&self) -> u64 {
         self.value.max(0.0) as u64
@@ -56,24 +56,24 @@ impl MetricReading {
 }
 
 impl Exporter {
-    /// All counters and gauges with these names.
+    /// Returns all counters and gauges with these names.
     pub(crate) fn read(&self, names: &[&str]) -> Vec<MetricReading> {
         self.0.read(names)
     }
 
-    /// All metrics as they are now, in the text format of Prometheus.
+    /// Renders the current metrics in the Prometheus text format.
     pub(crate) fn render(&self, shared: &NodeContext) -> String {
         self.refresh(shared);
         self.0.render()
     }
 
-    /// All metrics as they are now.
+    /// Returns a snapshot of all metrics.
     pub(crate) fn samples(&self, shared: &NodeContext) -> Samples {
         self.refresh(shared);
         self.0.samples()
     }
 
-    /// Sets what is not counted when it happens, and forgets what is gone.
+    /// Updates the metrics that are computed at scrape time, and removes stale series that belong to no app.
     fn refresh(&self, shared: &NodeContext) {
         process::observe(&self.0, &shared.proxy);
         let certificates = shared.proxy.certificates();
@@ -91,15 +91,15 @@ impl Exporter {
         }
     }
 
-    /// Removes series of things that are gone, as long as the node runs.
+    /// Removes stale series of apps for as long as the node runs.
     pub(crate) async fn run_gc(self, shared: NodeContext) -> anyhow::Result<()> {
         gc::run(&self, &shared).await;
         Ok(())
     }
 }
 
-/// Installs the recorder. Must be called once per process, before anything counts. `series_max`: the number of series
-/// from which on details are counted together.
+/// Installs the global recorder. Must be called once per process, before any metric is recorded. Once there are
+/// `series_max` series, new per-route and per-target series are aggregated.
 pub(crate) fn install(series_max: usize) -> anyhow::Result<Exporter> {
     let bounds = |name: &str| -> &'static [f64] {
         match name {
@@ -108,14 +108,14 @@ pub(crate) fn install(series_max: usize) -> anyhow::Result<Exporter> {
         }
     };
     let registry = Registry::new(bounds, series_max);
-    metrics::set_global_recorder(registry.clone()).context("install the metrics recorder")?;
+    metrics::set_global_recorder(registry.clone()).context("failed to install the metrics recorder")?;
     families::all().flat_map(|(_, families)| *families).for_each(Family::describe);
     let commit = option_env!("FLOTILLA_COMMIT").unwrap_or_default();
     gauge!("flotilla_build_info", "version" => env!("CARGO_PKG_VERSION"), "commit" => commit).set(1.0);
     Ok(Exporter(registry))
 }
 
-/// Sets the gauges; called when the metrics are read.
+/// Sets the Raft, store and cluster gauges at scrape time.
 #[allow(clippy::cast_precision_loss, reason = "a gauge is a float; indexes stay far below 2^53")]
 fn observe(replica: &Replica) {
     let flag = |set: bool| if set { 1.0 } else { 0.0 };
@@ -163,8 +163,8 @@ fn observe(replica: &Replica) {
     rollouts::observe(&fleet, &replica.tracked_rollouts);
 }
 
-/// Records how long a balancer took to follow: from the moment the leader found a change to the moment the balancer
-/// was seen to have it.
+/// Records a balancer's propagation delay: from when the leader detected a change until the change was observed on the
+/// balancer.
 pub(crate) fn record_balancer_delay(balancer: &str, detected: Option<tokio::time::Instant>) {
     if let Some(detected) = detected {
         histogram!("flotilla_balancer_delay_seconds", "balancer" => balancer.to_owned())
@@ -179,7 +179,7 @@ pub(crate) fn record_balancer_push(balancer: &str, changes: u64, result: &'stati
         .increment(changes);
 }
 
-/// Sets the gauges for how far this node has given up its traffic, and for how apps are scaled.
+/// Sets the gauges for this node's drain phase and for app scaling.
 fn observe_fleet(fleet: &Fleet, me: NodeId) {
     let drain = fleet.members.get(&me).and_then(|member| member.drain);
     let phases =
@@ -205,12 +205,12 @@ fn observe_fleet(fleet: &Fleet, me: NodeId) {
     gauge!("flotilla_fleet_nodes_recommended").set(f64::from(nodes_short));
 }
 
-/// Records how long the disk took to keep what it was given.
+/// Records the duration of an fsync of the store.
 pub(crate) fn record_fsync(elapsed: Duration) {
     histogram!("flotilla_raft_fsync_duration_seconds").record(elapsed.as_secs_f64());
 }
 
-/// Counts a change that this leader has proposed: `applied`, `refused` by the fleet, or `failed`.
+/// Counts a proposal by this leader. `result` is `applied`, `refused` (by the state machine) or `failed`.
 pub(crate) fn record_proposal(result: &'static str, elapsed: Duration) {
     counter!("flotilla_raft_proposals_total", "result" => result).increment(1);
     if result != "failed" {
@@ -218,17 +218,17 @@ pub(crate) fn record_proposal(result: &'static str, elapsed: Duration) {
     }
 }
 
-/// Records how long another member took to answer a message of the log, with what its disk had to do.
+/// Records the round-trip time of an `AppendEntries` request, including the peer's disk write.
 pub(crate) fn record_peer_rtt(peer: NodeId, elapsed: Duration) {
     gauge!("flotilla_raft_peer_rtt_seconds", "peer" => peer.to_string()).set(elapsed.as_secs_f64());
 }
 
-/// Counts a snapshot of the fleet: `made` here, or `received`.
+/// Counts a Raft snapshot. `kind` is `made` (on this node) or `received`.
 pub(crate) fn record_snapshot(kind: &'static str) {
     counter!("flotilla_raft_snapshots_total", "kind" => kind).increment(1);
 }
 
-/// Records that this node serves what the fleet has decided about an app, or could not.
+/// Records whether this node succeeded in applying an app's desired configuration.
 pub(crate) fn record_config_apply(is_ok: bool) {
     #[allow(clippy::cast_precision_loss, reason = "a gauge is a float; times stay far below 2^53")]
     match is_ok {
@@ -238,18 +238,18 @@ pub(crate) fn record_config_apply(is_ok: bool) {
     }
 }
 
-/// Counts a failed attempt to get a certificate from ACME: the `first` of a host, or a `renewal`.
+/// Counts a failed ACME order. `kind` is `first` for a host's first certificate, or `renewal`.
 pub(crate) fn record_acme_order_failure(kind: &'static str) {
     counter!("flotilla_acme_order_failures_total", "kind" => kind).increment(1);
 }
 
-/// Counts a call of the API, but not what members say to each other.
+/// Counts an API call. RPCs between members are not counted.
 pub(crate) fn record_admin_request(method: Method, code: Code) {
     let method = method.path().rsplit('/').next().unwrap_or_default();
     counter!("flotilla_admin_requests_total", "method" => method, "code" => format!("{code:?}")).increment(1);
 }
 
-/// A reader of the requests of this node, counted until this value is dropped.
+/// Counts a client that is streaming this node's access log, until dropped.
 pub(crate) struct TapSessionGuard(());
 
 impl TapSessionGuard {
@@ -269,7 +269,7 @@ pub(crate) fn record_leader_change() {
     counter!("flotilla_raft_leader_changes_total").increment(1);
 }
 
-/// Counts an answer to a probe. The names of probes come from the spec, so their number is bounded.
+/// Counts a probe result. Probe names come from the spec, so their number is bounded.
 pub(crate) fn record_probe(app: &str, probe: &str, passed: bool) {
     let labels = [("app", app.to_owned()), ("probe", probe.to_owned())];
     let result = if passed { "pass" } else { "fail" };

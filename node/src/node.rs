@@ -1,9 +1,9 @@
-//! The composition root: builds every part, owns every task, orders start and shutdown.
+//! The composition root: builds every component, owns every task, and orders startup and shutdown.
 //!
-//! Traffic comes first and goes last. At start (see `start`) the agent brings back what the node served last, before the store is
-//! opened. At the end the proxy drains while Raft still votes. A store that fails is closed and opened anew while
-//! traffic goes on. The control plane has its own runtime and threads, so neither a slow disk nor an election delays a
-//! byte.
+//! Traffic starts first and stops last. At startup (see `start`) the agent restores the last known good state before
+//! the store is opened. At shutdown the proxy drains while the node is still a Raft member. A failed store is closed
+//! and reopened while traffic continues. The control plane has its own runtime and threads, so neither a slow disk nor
+//! an election delays traffic.
 
 use std::{
     sync::{
@@ -61,27 +61,28 @@ pub(crate) mod upgrade;
 use restart::StoreOpenResult;
 use upgrade::{UpgradeState, new_process::OldProcess, supervisor};
 
-/// Threads of the control plane. It waits for disks and peers; it does not compute.
+/// Number of control plane threads. The control plane mostly waits for disks and peers, so few are enough.
 const CONTROL_THREADS: usize = 2;
-/// Descriptors that clients cannot use up: the store, peers, health checks, the command line.
+/// File descriptors that clients cannot use up, reserved for the store, peers, health checks and the CLI.
 const RESERVED_FDS: u64 = 256;
 /// How long `cluster init` waits for the cluster to elect its only member.
 const INIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// A session that a balancer began before it was told may take this long to arrive: a lost SYN comes again
-/// after a second (RFC 6298 §2).
+/// How long a connection that a balancer opened before its update may take to arrive: a lost SYN is retransmitted after
+/// one second (RFC 6298 §2).
 const IN_FLIGHT_GRACE: Duration = Duration::from_millis(1_200);
-/// How long the fleet may take to learn that this node stops: a report and a log entry. Without a quorum it never does.
+/// How long to wait for the cluster to record that this node is stopping, which takes a report and a log entry. Without
+/// a quorum it never does.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long an ended connection of the control plane may take to go away.
+/// How long control plane tasks and their connections may take to stop before they are aborted.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Runs a node until SIGTERM or SIGINT. A second signal cuts the drain short.
+/// Runs a node until SIGTERM or SIGINT. A second signal aborts the drain.
 pub fn run(config: Config) -> anyhow::Result<()> {
     logging::init(&config)?;
     run_node(config, None)
 }
 
-/// The same for a process that a running node has started to take over from it.
+/// Runs a node like `run`, as the new process of a binary upgrade that a running node has started.
 pub fn take_over(config: Config) -> anyhow::Result<()> {
     logging::init(&config)?;
     let old_process = OldProcess::handshake()?;
@@ -104,16 +105,17 @@ fn run_node(config: Config, old_process: Option<OldProcess>) -> anyhow::Result<(
         zone: Some(config.zone.clone()),
         name_server: None,
         give_back: allocator::release_memory,
-        // The fleet has judged who may claim what, and numbers generations by the log.
+        // The control plane has already validated host name ownership, and numbers generations by log index.
         names: NamesPolicy::NewestGeneration,
     };
-    let proxy = Proxy::start_with(settings, extensions::registered()).context("start the traffic workers")?;
+    let proxy = Proxy::start_with(settings, extensions::registered())
+        .context("failed to start the traffic workers")?;
     let control = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(CONTROL_THREADS)
         .thread_name(security::CONTROL_THREAD)
         .enable_all()
         .build()
-        .context("start the control runtime")?;
+        .context("failed to start the control plane runtime")?;
     let supervisor_signals =
         control.block_on(async { Node::start(config, proxy, exporter, old_process).await?.run().await })?;
     match supervisor_signals {
@@ -122,24 +124,24 @@ fn run_node(config: Config, old_process: Option<OldProcess>) -> anyhow::Result<(
     }
 }
 
-/// Takes as many descriptors as the process may have, and keeps some of them from the clients: a node that has none left
-/// answers no health check and no command either.
+/// Raises the file descriptor limit to its maximum, and caps `max_connections` so that some descriptors stay reserved.
+/// A node without free descriptors could not respond to health checks or commands.
 fn apply_fd_limit(mut config: Config) -> Config {
     let Some(allowed) = fd_limit::raise_nofile() else { return config };
-    // A client that is served has a connection to a target as well.
+    // Each client connection also needs an upstream connection.
     let clients = usize::try_from(allowed.saturating_sub(RESERVED_FDS) / 2).unwrap_or(usize::MAX).max(1);
     if config.max_connections == 0 || config.max_connections > clients {
         info!(
             descriptors = allowed,
             connections = clients,
-            "the open files that the process may have are enough for so many connections at once; LimitNOFILE or `ulimit -n` raises it"
+            "concurrent connections are capped by the open file limit; raise it with LimitNOFILE or `ulimit -n`"
         );
         config.max_connections = clients;
     }
     config
 }
 
-/// What the gRPC and HTTP services see of the node.
+/// The node state that is shared with the gRPC and HTTP services.
 #[derive(Clone)]
 pub(crate) struct NodeContext {
     pub(crate) config: Arc<Config>,
@@ -147,15 +149,15 @@ pub(crate) struct NodeContext {
     /// `None` until the node belongs to a cluster.
     pub(crate) replica: watch::Receiver<Option<Arc<Replica>>>,
     pub(crate) requests: mpsc::Sender<MembershipRequest>,
-    /// What the node is asked to serve and what runs; `None` until there is something that it may have to serve.
+    /// The desired and the running state of this node; `None` until the agent has started.
     pub(crate) serving: watch::Receiver<Option<ServingState>>,
-    /// Set once the node has been asked to stop: it is no longer ready.
+    /// Cancelled when shutdown begins. From then on the node is not ready.
     pub(crate) stopping: CancellationToken,
-    /// The lots that decide which node makes the cluster, while there is none.
+    /// The election that decides which node creates the cluster, while there is none.
     pub(crate) bootstrap: Arc<BootstrapElection>,
-    /// Whether the node belonged to a cluster before it started. Until it has its replica, it is on its way back there.
+    /// Whether the node was a cluster member before it started. If so, it counts as starting until it has a replica.
     pub(crate) was_member: Arc<AtomicBool>,
-    /// What the apps had to do here in the last minutes.
+    /// Each app's traffic on this node in the last few minutes.
     pub(crate) traffic: Arc<TrafficHistory>,
     pub(crate) exporter: Exporter,
 }
@@ -167,7 +169,7 @@ impl NodeContext {
         self.replica.borrow().clone().ok_or_else(absent)
     }
 
-    /// The newest fleet that this node knows; while its log comes back that is the one that it served last.
+    /// The newest fleet state on this node. While the log is being replayed, that is the last known good state.
     pub(crate) fn fleet(&self) -> Option<Arc<Fleet>> {
         let applied = self.replica.borrow().as_ref().map(|replica| replica.fleet());
         let served = self.serving.borrow().as_ref().map(|serving| serving.desired.borrow().fleet.clone());
@@ -182,23 +184,24 @@ impl NodeContext {
         }
     }
 
-    /// The fleet of a node that has rejoined and still serves the state of its former id, which may be another history.
+    /// The applied fleet state if the node has rejoined but still serves the state of its former id, whose history may
+    /// differ.
     pub(crate) fn fleet_after_rejoin(&self) -> Option<Arc<Fleet>> {
         let replica = self.replica.borrow().clone()?;
         let served = self.serving.borrow().as_ref()?.desired.borrow().identity.clone();
         (served != replica.identity).then(|| replica.fleet())
     }
 
-    /// State of each app on this node now.
+    /// Returns the current health of each app on this node.
     pub(crate) fn app_health(&self, serving: &ServingState) -> AppHealthMap {
         let LastKnownGood { identity, fleet } = serving.desired.borrow().clone();
         evaluate_app_health(&fleet, identity.node, &self.proxy.status(), self.stopping.is_cancelled())
     }
 }
 
-/// A request to bring this node into a cluster, served one at a time by the node itself.
+/// A request to make this node a cluster member. The node's main loop handles one at a time.
 pub(crate) enum MembershipRequest {
-    /// `founder`: `None` makes an open cluster.
+    /// Create a cluster. Without an `admin`, the cluster does not use mTLS.
     Init {
         name: String,
         admin: Option<BootstrapAdmin>,
@@ -208,7 +211,7 @@ pub(crate) enum MembershipRequest {
         addresses: Vec<String>,
         reply: oneshot::Sender<Result<Identity, ApiError>>,
     },
-    /// Found the cluster anew, with this node as its only member.
+    /// Force a new cluster from this node's state, with this node as its only member.
     Recover {
         reply: oneshot::Sender<Result<Identity, ApiError>>,
     },
@@ -227,21 +230,21 @@ struct Node {
     shared: NodeContext,
     replica: watch::Sender<Option<Arc<Replica>>>,
     requests: mpsc::Receiver<MembershipRequest>,
-    /// Tasks that run as long as the node. One that ends by itself ends the node.
+    /// Tasks that run as long as the node. If one fails, the node stops.
     tasks: JoinSet<anyhow::Result<()>>,
     stop: CancellationToken,
-    /// Those that work on the replica, and end with it; `None` without a cluster.
+    /// The tasks that use the replica and stop with it; `None` without a cluster.
     member_tasks: Option<MemberTasks>,
     serving: watch::Sender<Option<ServingState>>,
-    /// Where it is remembered what this node serves, until a task has it.
+    /// The file for the last known good state, until the task that writes it takes ownership.
     last_known_good_file: Option<LastKnownGoodFile>,
-    /// The store, while it is being opened.
+    /// The task that opens the store, while it is running.
     opening: JoinSet<StoreOpenResult>,
-    /// An interrupted rejoin, while it waits for a disk that can take a new store.
+    /// An interrupted rejoin, while it waits for the disk to allow creating a new store.
     postponed_rejoin: JoinSet<Rejoin>,
-    /// Set when the ports are being closed: the agent acts no more.
+    /// Cancelled when the listeners are about to close, which stops the agent.
     closing: CancellationToken,
-    /// The cluster has removed this node.
+    /// Cancelled when the cluster has removed this node.
     removed: CancellationToken,
     exporter: Exporter,
     upgrades: UpgradeState,
@@ -282,7 +285,7 @@ impl Node {
         }
     }
 
-    /// Returns the signals it listened to if the process has to stay for others, see `keep`.
+    /// Runs the main loop. Returns the stop signal streams if the process must stay as the supervisor after an upgrade.
     async fn run(mut self) -> anyhow::Result<Option<supervisor::StopSignals>> {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
@@ -291,7 +294,7 @@ impl Node {
             let handled = tokio::select! {
                 _ = terminate.recv() => break Ok(None),
                 () = self.removed.cancelled() => {
-                    warn!("this node has been removed from the cluster; to come back as a new one it needs an empty data directory");
+                    warn!("this node has been removed from the cluster; to join as a new node it needs an empty data directory");
                     break Ok(None);
                 }
                 _ = interrupt.recv() => break Ok(None),
@@ -313,18 +316,18 @@ impl Node {
             return self.drain_after_upgrade(supervisor::StopSignals { terminate, interrupt }).await;
         }
         if let Err(err) = &outcome {
-            error!(error = format!("{err:#}"), "node stops: a part of it ended");
+            error!(error = format!("{err:#}"), "stopping the node because a task failed");
         }
         // Cancel-safe: a second signal only shortens the wait.
         tokio::select! {
             () = self.shutdown() => {}
-            _ = terminate.recv() => warn!("second signal: sessions are cut"),
-            _ = interrupt.recv() => warn!("second signal: sessions are cut"),
+            _ = terminate.recv() => warn!("received a second signal; aborting open sessions"),
+            _ = interrupt.recv() => warn!("received a second signal; aborting open sessions"),
         }
         outcome.map(|_| None)
     }
 
-    /// Sessions first, while Raft still counts this node; then the tasks; then Raft itself.
+    /// Shuts down in order: drains sessions while the node is still a Raft member, then stops the tasks, then Raft.
     async fn shutdown(&mut self) {
         info!(sessions = self.shared.proxy.connections(), "stopping");
         let started = Instant::now();
@@ -351,7 +354,7 @@ impl Node {
         info!("stopped");
     }
 
-    /// Lets another voter lead, if this node does: changes go on while it waits for its sessions.
+    /// If this node is the leader, transfers leadership to another voter, so that changes continue during the drain.
     async fn transfer_leadership(&self) {
         let Some(replica) = self.replica.borrow().clone().filter(|replica| replica.leader_term().is_some())
         else {
@@ -359,12 +362,12 @@ impl Node {
         };
         let Some(to) = elections::pick_transferee(&replica) else { return };
         if let Err(err) = elections::transfer_leadership(&replica, to).await {
-            warn!(%to, error = format!("{err:#}"), "leadership not handed over");
+            warn!(%to, error = format!("{err:#}"), "failed to transfer leadership");
         }
     }
 
-    /// While a balancer that the fleet tells may send sessions here the ports stay open, for half of the time
-    /// there is, as in a drain. One that is not told finds out by its own checks.
+    /// Keeps the listeners open until all managed balancers have stopped sending new sessions, for at most half of the
+    /// drain timeout. Unmanaged balancers notice the shutdown through their own health checks.
     async fn wait_for_balancers(&self) {
         let Some(replica) = self.replica.borrow().clone() else { return };
         let is_managed = |balancer: &Arc<Balancer>| !matches!(balancer.kind, BalancerKind::TcpCheck { .. });
@@ -375,14 +378,15 @@ impl Node {
         let mut drained = replica.drained_by_balancers.subscribe();
         let confirmed = tokio::time::timeout(half, drained.wait_for(|drained| *drained)).await.is_ok();
         if confirmed {
-            info!("no balancer sends anything new");
+            info!("all balancers have stopped sending new sessions");
             tokio::time::sleep(IN_FLIGHT_GRACE.min(half)).await;
         } else {
-            warn!(?half, "the balancers have not confirmed that they send nothing new");
+            warn!(?half, "timed out waiting for the balancers to stop sending new sessions");
         }
     }
 
-    /// Else the fleet would call it down when it is gone, above all when the one that knows is this one.
+    /// Waits until the cluster has recorded this node's shutdown. Otherwise the node would be reported as down,
+    /// especially if it is the leader and so the only one that knows.
     async fn announce_shutdown(&self) {
         let Some(replica) = self.replica.borrow().clone() else { return };
         let me = replica.me();
@@ -393,9 +397,9 @@ impl Node {
         }
     }
 
-    /// An error here is the end of the node; a refusal is only an answer.
+    /// Handles a membership request. A returned error stops the node; a rejection is only sent to the client.
     async fn handle_request(&mut self, request: MembershipRequest) -> anyhow::Result<()> {
-        // The client may have gone; the cluster is there all the same.
+        // The client may have disconnected; the request takes effect anyway.
         match request {
             MembershipRequest::Init { name, admin, reply } => drop(reply.send(self.init(name, admin).await?)),
             MembershipRequest::Join { addresses, reply } => drop(reply.send(self.join(&addresses).await?)),
@@ -405,7 +409,8 @@ impl Node {
         Ok(())
     }
 
-    /// Starts the agent on `served`, unless it runs already. From here on it serves, whatever becomes of the store.
+    /// Starts the agent with the state `served`, unless it is already running. From then on the node serves traffic
+    /// even if the store fails.
     fn start_agent(&mut self, served: LastKnownGood) -> ServingState {
         if let Some(serving) = self.serving.borrow().clone() {
             return serving;
@@ -418,7 +423,7 @@ impl Node {
             config,
             CrashJournal::open(&config.data_dir),
         );
-        self.spawn("fronts", balancer_addresses::run(self.shared.clone(), desired.subscribe()));
+        self.spawn("balancer addresses", balancer_addresses::run(self.shared.clone(), desired.subscribe()));
         self.spawn("agent", agent.run(self.closing.clone()));
         if let Some(file) = self.last_known_good_file.take() {
             self.tasks.spawn(last_known_good::persist(file, desired.subscribe(), self.stop.clone()));
@@ -452,7 +457,7 @@ impl Node {
             None => BootstrapResult::default(),
         };
         self.create_store(&identity).await?;
-        let replica = self.replica.borrow().clone().context("a created node has a replica")?;
+        let replica = self.replica.borrow().clone().context("no replica after creating the store")?;
         let mut fleet = replica.fleet.clone();
         let initialised = fleet.wait_for(|fleet| fleet.cluster.id == identity.cluster);
         match tokio::time::timeout(INIT_TIMEOUT, initialised).await {
@@ -479,7 +484,7 @@ impl Node {
         let config = &self.shared.config;
         let opened = Store::create(&config.data_dir, identity, config.store_options())
             .await
-            .context("create the store")?;
+            .context("failed to create the store")?;
         self.start_replica(opened).await
     }
 
@@ -488,7 +493,7 @@ impl Node {
         self.start_member_tasks(replica, proposer).await
     }
 
-    /// Starts every task that works on the replica, in place of those that worked on another one.
+    /// Starts all tasks that use the replica, after stopping those of the previous replica.
     async fn start_member_tasks(
         &mut self,
         replica: Arc<Replica>,
@@ -515,8 +520,8 @@ impl Node {
             "progress",
             consistency::progress::persist(replica.clone(), self.shared.config.data_dir.clone()),
         );
-        tasks.spawn("lead", leader_status::watch(replica.clone()));
-        tasks.spawn("fitness", elections::transfer_when_ineligible(replica.clone()));
+        tasks.spawn("leader status", leader_status::watch(replica.clone()));
+        tasks.spawn("leadership transfer", elections::transfer_when_ineligible(replica.clone()));
         tasks.spawn("report", agent::report(replica.clone(), running, proxy, self.shared.stopping.clone()));
         tasks.spawn("announce", member_update::run(replica.clone(), self.shared.config.join.clone()));
         tasks.spawn("membership", membership::run(replica.clone()));
@@ -548,12 +553,13 @@ impl Node {
         Ok(())
     }
 
-    /// Spawns a task that runs as long as the node. The task may be dropped wherever it waits.
+    /// Spawns a task that runs as long as the node. The task may be dropped at any await point.
     fn spawn(&mut self, name: &'static str, task: impl Future<Output = anyhow::Result<()>> + Send + 'static) {
         self.tasks.spawn(run_until_cancelled(self.stop.clone(), name, task));
     }
 
-    /// Why this node can enter no cluster: it is in one, or is on its way back there while its store is being opened.
+    /// Returns an error for init and join requests if this node already belongs to a cluster, or is still opening its
+    /// store.
     fn existing_cluster_error(&self) -> Option<ApiError> {
         let identity = match &self.member_tasks {
             Some(_) => self.replica.borrow().as_ref().map(|replica| replica.identity.clone()),
@@ -568,7 +574,8 @@ impl Node {
 }
 
 impl MemberTasks {
-    /// Spawns a task that runs as long as the membership. It may be dropped wherever it waits: its work is in the log.
+    /// Spawns a task that runs as long as the replica. It may be dropped at any await point, because its progress is in
+    /// the Raft log.
     fn spawn(&mut self, name: &'static str, task: impl Future<Output = anyhow::Result<()>> + Send + 'static) {
         self.tasks.spawn(run_until_cancelled(self.stop.clone(), name, task));
     }
@@ -579,7 +586,7 @@ async fn run_until_cancelled(
     name: &'static str,
     task: impl Future<Output = anyhow::Result<()>> + Send + 'static,
 ) -> anyhow::Result<()> {
-    // Cancel-safe: such tasks may be dropped wherever they wait.
+    // Cancel-safe: these tasks may be dropped at any await point.
     tokio::select! {
         () = stop.cancelled() => Ok(()),
         ended = task => ended.context(name),
@@ -590,7 +597,7 @@ fn task_result(ended: Result<anyhow::Result<()>, JoinError>) -> anyhow::Result<(
     ended?
 }
 
-/// `None`: there is no membership, or all of it has ended.
+/// Waits for the next member task to finish; `None` if there are none.
 async fn next_member_task(
     member_tasks: &mut Option<MemberTasks>,
 ) -> Option<Result<anyhow::Result<()>, JoinError>> {

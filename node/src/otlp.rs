@@ -1,8 +1,8 @@
-//! Sends traces and metrics to a receiver of OTLP, the protocol of OpenTelemetry.
+//! Exports traces and metrics to an OpenTelemetry collector over OTLP.
 //!
-//! Requests know nothing of it: traced ones come in batches, behind them, and those for which there is no room are lost
-//! and counted. So are those that the receiver does not take within [`EXPORT_TIMEOUT`] and some further attempts. Metrics
-//! are totals, so the next report makes up for one that was lost.
+//! Exporting never delays requests: traces are batched afterwards, and are dropped and counted if the buffer is full.
+//! So are those that the collector does not accept within [`EXPORT_TIMEOUT`] and a few retries. Metrics are cumulative,
+//! so the next export makes up for a lost one.
 
 use std::time::Duration;
 
@@ -21,20 +21,20 @@ mod span;
 
 use client::{CollectorClient, ExportError, OtlpRequest, PartialSuccess};
 
-/// How long the receiver may take for one message.
+/// Timeout for one export request.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long it may take once the node stops.
+/// Timeout for an export request once the node is stopping.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Pauses before a message is sent again.
+/// The delay before each retry.
 const RETRY_DELAYS: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(2), Duration::from_secs(4)];
-/// How long traces are collected for one message.
+/// How long traces are batched for one export request.
 const BATCH_DELAY: Duration = Duration::from_secs(1);
-/// Number of traced requests from which on a message is full: with their spans some 2 MiB, and receivers take 4.
+/// Number of traced requests at which a batch is full. Their spans take about 2 MiB, and collectors accept 4 MiB.
 const REQUESTS_MAX: usize = 1_000;
-/// Bounds of the number of metrics in a message, for the same reason.
+/// Maximum number of metric data points in one export request, to stay below the collector's size limit.
 const POINTS_MAX: usize = 4_000;
 
-/// Sends what there is until the node has stopped, and then what is left.
+/// Exports traces and metrics until the node stops, and then flushes the remaining traces.
 pub(crate) async fn run(
     config: OtlpConfig,
     shared: NodeContext,
@@ -51,7 +51,7 @@ pub(crate) async fn run(
         let mut interval = interval(period);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut failure_logged = FailureLogged::default();
-        // Cancel-safe: a tick is not lost, and there is nothing to lose.
+        // Cancel-safe: waiting for a tick loses nothing.
         while otlp.stop.run_until_cancelled(interval.tick()).await.is_some() {
             let requests = metric::requests(&resource, &exporter.samples(&shared), POINTS_MAX);
             for request in requests {
@@ -63,7 +63,7 @@ pub(crate) async fn run(
         let mut traces = shared.proxy.traces();
         let mut failure_logged = FailureLogged::default();
         loop {
-            // Cancel-safe: a batch that was not returned is still there.
+            // Cancel-safe: a batch that was not returned stays queued.
             let first = match otlp.stop.run_until_cancelled(traces.next()).await {
                 Some(first) => first,
                 // All requests have ended by now.
@@ -85,7 +85,7 @@ pub(crate) async fn run(
                 .flat_map(|trace| span::from_trace(&trace));
             let sent = otlp.send(&OtlpRequest::Traces(span::request(&resource, spans.collect()))).await;
             let requests = requests as u64;
-            // One request has several spans, of which some may be taken.
+            // The collector counts rejected spans, and one request has several, so this is an upper bound.
             let lost =
                 failure_logged.record("traces", sent).map_or(requests, |refused| refused.min(requests));
             counter!("flotilla_traces_total").increment(requests - lost);
@@ -95,7 +95,7 @@ pub(crate) async fn run(
         }
     };
     tokio::join!(metrics, traces);
-    // Whoever takes the traces over does not end this node.
+    // Wait for the stop, so that losing the trace queue to another consumer does not end this task early.
     otlp.stop.cancelled().await;
     Ok(())
 }
@@ -106,26 +106,26 @@ struct OtlpExporter {
 }
 
 impl OtlpExporter {
-    /// Sends a message, and sends it again if the receiver may take it later.
+    /// Sends an export request, and retries after retryable errors.
     async fn send(&self, message: &OtlpRequest) -> Result<PartialSuccess, String> {
         let mut delays = RETRY_DELAYS.into_iter();
         loop {
             let started = Instant::now();
             let shutdown = async {
-                // A node that stops waits no longer than it must.
+                // Use a shorter timeout during shutdown.
                 self.stop.cancelled().await;
                 sleep(SHUTDOWN_TIMEOUT).await;
             };
-            // Cancel-safe: what was sent in vain is sent again, or lost.
+            // Cancel-safe: an interrupted request is either retried or dropped.
             let sent = tokio::select! {
                 sent = timeout(EXPORT_TIMEOUT, self.collector.send(message)) => sent,
-                () = shutdown => return Err("the node stops".to_owned()),
+                () = shutdown => return Err("the node is stopping".to_owned()),
             };
             let error = match sent {
                 Ok(Ok(refused)) => return Ok(refused),
                 Ok(Err(ExportError::Permanent(error))) => return Err(error),
                 Ok(Err(ExportError::Retryable(error))) => error,
-                Err(_elapsed) => format!("no answer within {:?}", started.elapsed()),
+                Err(_elapsed) => format!("no response within {:?}", started.elapsed()),
             };
             let Some(delay) = delays.next() else { return Err(error) };
             if self.stop.run_until_cancelled(sleep(delay)).await.is_none() {
@@ -135,25 +135,26 @@ impl OtlpExporter {
     }
 }
 
-/// Whether it was said that the receiver does not take messages.
+/// Whether an export failure has been logged since the last successful export.
 #[derive(Default)]
 struct FailureLogged(bool);
 
 impl FailureLogged {
-    /// Says when that changes. Returns how many spans or series were refused; `None`: all of them.
+    /// Counts the result of an export, and logs when exports start or stop failing. Returns how many spans or data
+    /// points were rejected; `None` if the whole request failed.
     fn record(&mut self, what: &'static str, sent: Result<PartialSuccess, String>) -> Option<u64> {
         let result = if sent.is_ok() { "ok" } else { "failed" };
         counter!("flotilla_otlp_messages_total", "kind" => what, "result" => result).increment(1);
         let (refused, error) = match sent {
             Ok(PartialSuccess { rejected: 0, .. }) => (Some(0), None),
             Ok(PartialSuccess { rejected, error_message }) => {
-                (Some(rejected), Some(format!("{rejected} parts were refused: {error_message}")))
+                (Some(rejected), Some(format!("{rejected} items were rejected: {error_message}")))
             }
             Err(error_message) => (None, Some(error_message)),
         };
         match (&error, self.0) {
-            (None, true) => info!(what, "the receiver of OTLP takes them again"),
-            (Some(error), false) => warn!(what, error, "the receiver of OTLP does not take them"),
+            (None, true) => info!(what, "export to the OTLP collector has recovered"),
+            (Some(error), false) => warn!(what, error, "failed to export to the OTLP collector"),
             (None, false) | (Some(_), true) => {}
         }
         self.0 = error.is_some();

@@ -1,7 +1,7 @@
-//! How members reach each other: an address book, and a few connections to each peer.
+//! Connections between members: an address book, and a few gRPC channels to each peer.
 //!
-//! An identity is not an address. The book says where a member lives now: what the member itself
-//! announced last, else what the fleet has agreed on, else what openraft's membership carries.
+//! A member's address can change. The address book prefers the one that the member last announced, then the one in the
+//! replicated state, then the one in openraft's membership.
 
 use std::{
     collections::BTreeMap,
@@ -34,30 +34,30 @@ pub(crate) mod network;
 
 use channel::PeerChannel;
 
-/// Largest message between nodes. That is the first report to a leader, which names every target of every app. Log
-/// entries stay below the 4 MiB that version 0.1 takes.
+/// Maximum size of a message between nodes. The largest is the first report to a leader, which lists every target of
+/// every app. Log entries stay below the 4 MiB that version 0.1 accepts.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// A peer that vanished without a FIN is noticed after this and one more timeout of the same length.
+/// The HTTP/2 keep-alive interval and timeout. A peer that disappears without a FIN is detected after twice this time.
 const KEEPALIVE: Duration = Duration::from_secs(5);
 
-/// The other members, as this one reaches them.
+/// This member's connections to the other members.
 pub(crate) struct Peers {
     pub(crate) cluster: ClusterId,
     pub(crate) me: NodeId,
     fleet: watch::Receiver<Arc<Fleet>>,
     state: Mutex<AddressBook>,
-    /// The term whose leader has asked this node to take its place; 0 = none.
+    /// The term whose leader has transferred leadership to this node; 0 if none has.
     pub(crate) transfer_term: AtomicU64,
     pub(crate) acknowledged: AckedIndexes,
 }
 
 #[derive(Default)]
 struct AddressBook {
-    /// Addresses that members announced and the fleet does not know yet.
+    /// Addresses that members have announced, but that are not in the replicated state yet.
     announced: BTreeMap<NodeId, String>,
-    /// The channels to each node, with the address and the way that they were made for. They are made anew when these
-    /// change, as when the cluster is closed.
+    /// The channels to each node, with the address and TLS mode that they were created for. A channel is recreated when
+    /// either changes, for example when mTLS is enabled.
     channels: BTreeMap<(NodeId, PeerChannel), (String, TlsMode, Channel)>,
 }
 
@@ -73,19 +73,19 @@ impl Peers {
         })
     }
 
-    /// `node` says that it lives at `address` now. Used at once, before the fleet has agreed:
-    /// otherwise a cluster in which every address changed could never elect a leader again.
+    /// Records the address that `node` has announced. It is used immediately, before it is committed: otherwise a
+    /// cluster in which every address has changed could never elect a leader again.
     pub(crate) fn set_announced_address(&self, node: NodeId, address: String) {
         let mut book = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         book.announced.insert(node, address);
     }
 
-    /// A channel to `node`, which connects when it is first used and again whenever it has to.
+    /// Returns a channel to `node`, which connects on first use and reconnects as needed.
     pub(crate) fn channel(&self, node: NodeId, kind: PeerChannel) -> Result<Channel, NoAddress> {
         self.channel_or(node, kind, None)
     }
 
-    /// `otherwise` is the address of a node that the book does not have.
+    /// Returns a channel to `node`, using the address `fallback` if the address book has none.
     fn channel_or(
         &self,
         node: NodeId,
@@ -133,28 +133,29 @@ impl Peers {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("no address is known of node {node}")]
+#[error("no known address for node {node}")]
 pub(crate) struct NoAddress {
     node: NodeId,
 }
 
-/// The address that this node is known by, if it listens on one alone.
+/// The source address of connections to peers. Set only if the cluster port listens on one specific address.
 static SOURCE_IP: OnceLock<IpAddr> = OnceLock::new();
 
-/// Makes connections to members come from the address that this node listens on: a closed cluster knows those whom it
-/// has invited by their addresses.
+/// Binds connections to peers to the address that this node listens on, because a cluster with mTLS recognizes invited
+/// nodes by their source address.
 pub(crate) fn set_source_ip(listen: IpAddr) {
     if !listen.is_unspecified() {
         SOURCE_IP.get_or_init(|| listen);
     }
 }
 
-/// Fails only when `address` is not `host:port`.
+/// Creates a lazily connecting channel to `address`. Fails only if that is not `host:port`.
 pub(crate) fn channel(address: &str) -> Result<Channel, tonic::transport::Error> {
     channel_with_tls(address, None)
 }
 
-/// `tls`: whom to believe that it is a member; `None`: as this node knows its own cluster.
+/// Creates a lazily connecting channel that verifies the server with `tls`, or with this node's cluster TLS settings if
+/// that is `None`.
 pub(crate) fn channel_with_tls(
     address: &str,
     tls: Option<Arc<ClientConfig>>,
@@ -167,17 +168,17 @@ pub(crate) fn channel_with_tls(
     Ok(endpoint.connect_with_connector_lazy(tower::service_fn(move |to| connect(to, tls.clone()))))
 }
 
-/// Connects to a node, whose name is looked up like those of targets. In a closed cluster the connection uses TLS, and
-/// only members are accepted.
+/// Connects to a node, resolving its host name like that of a target. In a cluster with mTLS the connection uses TLS,
+/// and only member certificates are accepted.
 async fn connect(to: Uri, tls: Option<Arc<ClientConfig>>) -> io::Result<TokioIo<MaybeTlsStream>> {
     let stream = connect_tcp(&to).await?;
-    // Looked up each time: a node that is let into a closed cluster goes on over TLS.
+    // Read the settings for each connection: a node switches to TLS once it is admitted to a cluster with mTLS.
     let ClientTls { tls, plaintext_fallback } = match tls {
         Some(tls) => ClientTls { tls: Some(tls), plaintext_fallback: false },
         None => security::client_tls(),
     };
     let Some(tls) = tls else { return Ok(TokioIo::new(MaybeTlsStream::Left(stream))) };
-    let name = ServerName::try_from(NODE_NAME).expect("it is a name");
+    let name = ServerName::try_from(NODE_NAME).expect("the constant is a valid DNS name");
     match TlsConnector::from(tls).connect(name, stream).await {
         Ok(stream) => Ok(TokioIo::new(MaybeTlsStream::Right(Box::new(stream)))),
         Err(_) if plaintext_fallback => Ok(TokioIo::new(MaybeTlsStream::Left(connect_tcp(&to).await?))),

@@ -1,8 +1,8 @@
-//! How a node that must not use its store any more joins under a new id: its own cluster, or one that a recovery has split
-//! from it.
+//! Rejoins a node under a new id when it must no longer use its store. It joins either its own cluster, or one that a
+//! recovery has split from it.
 //!
-//! The store is set aside, and the leader replaces the old id by a new one that keeps the node's settings and apps. The
-//! decision is on disk before anything is moved, so a node that is killed on the way continues where it was.
+//! The store is moved aside, and the leader replaces the old id with a new one that keeps the node's settings and apps.
+//! The decision is persisted before anything is moved, so a node that is killed midway resumes where it stopped.
 
 use std::{path::Path, time::Duration};
 
@@ -23,23 +23,23 @@ use crate::{
 
 const FILE: &str = "rejoin.json";
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// A member that is down must not delay the others for long.
+/// Timeout for a status query. It is short, so that a member that is down does not delay the rejoin for long.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Between two attempts; doubles up to the second one.
+/// The initial and the maximum delay between two attempts. The delay doubles after each one.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
 
-/// A rejoin that has begun and is not finished.
+/// The persisted state of a rejoin in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Rejoin {
     /// Id of the cluster to join.
     pub(crate) cluster: String,
     pub(crate) cluster_name: String,
-    /// Id of the cluster that the node leaves, if that is another one.
+    /// Id of the cluster that the node leaves, if it differs from the one to join.
     #[serde(default)]
     former: Option<String>,
-    /// The id that ends.
+    /// The node id that is being replaced.
     node: u64,
-    /// Addresses at which members may be.
+    /// Addresses of possible members of the cluster to join.
     addresses: Vec<String>,
     /// Whether the store has committed entries that the cluster lacks.
     #[serde(default)]
@@ -59,7 +59,7 @@ impl Rejoin {
         }
     }
 
-    /// Records on disk that the node of `identity` gives up its store.
+    /// Records on disk that the node with `identity` abandons its store.
     pub(crate) fn begin(
         data_dir: &Path,
         identity: &Identity,
@@ -78,13 +78,13 @@ impl Rejoin {
         Ok(rejoin)
     }
 
-    /// The cluster that the node was in until now.
+    /// The id of the cluster that the node belonged to until now.
     pub(crate) fn former_cluster(&self) -> &str {
         self.former.as_ref().unwrap_or(&self.cluster)
     }
 
-    /// Sets the old store aside, unless that is done. Returns the node's new identity if it has one already, because the
-    /// process ended between creating the new store and finishing the rejoin.
+    /// Moves the old store aside, unless that is already done. Returns the node's new identity if it already has one,
+    /// because the process exited between creating the new store and finishing the rejoin.
     pub(crate) fn set_store_aside(&self, data_dir: &Path) -> anyhow::Result<Option<Identity>> {
         let is_old =
             |identity: &Identity| identity.cluster.0 == self.former_cluster() && identity.node.0 == self.node;
@@ -100,7 +100,7 @@ impl Rejoin {
         join::remove_request_id(data_dir).map(|()| None)
     }
 
-    /// What the leader needs to know of this rejoin.
+    /// Builds the rejoin details that the leader needs to admit the node.
     pub(crate) fn to_pb(&self, data_dir: &Path) -> anyhow::Result<v1::Rejoining> {
         let stores =
             Store::list_set_aside(data_dir).context("failed to list the stores that were set aside")?;
@@ -109,7 +109,8 @@ impl Rejoin {
     }
 }
 
-/// The id that a joining node replaces, on the leader. `key` is the node's key if the cluster uses mTLS. PURE.
+/// On the leader, returns the id that a joining node replaces, if any. `key` is the node's key if the cluster uses
+/// mTLS. PURE.
 pub(crate) fn replaced_id(
     fleet: &Fleet,
     name: &str,
@@ -133,7 +134,7 @@ pub(crate) fn replaced_id(
     current.or(expected).or_else(|| fleet.expected_member(name))
 }
 
-/// Joins under a new id, however long it takes.
+/// Joins under a new id, and retries until that succeeds.
 pub(crate) async fn until_rejoined(
     shared: NodeContext,
     rejoin: Rejoin,
@@ -142,14 +143,14 @@ pub(crate) async fn until_rejoined(
     let mut backoff = BACKOFF.0;
     let mut last_error = String::new();
     loop {
-        // Cancel-safe: a request that was sent is served whether or not the answer is read.
+        // Cancel-safe: a request that was sent is handled whether or not the response is read.
         let response = tokio::select! {
             () = stop.cancelled() => return Ok(()),
             response = attempt(&shared, &rejoin) => response?,
         };
         match response {
             Ok(identity) => {
-                info!(cluster = %identity.cluster, node = %identity.node, before = rejoin.node, "back as a new member");
+                info!(cluster = %identity.cluster, node = %identity.node, before = rejoin.node, "rejoined as a new member");
                 return finish(&shared.config.data_dir);
             }
             Err(error) if error == last_error => {}
@@ -187,8 +188,8 @@ async fn attempt(shared: &NodeContext, rejoin: &Rejoin) -> anyhow::Result<Result
     Ok(response.await.context("the node stopped")?.map_err(|refusal| refusal.to_string()))
 }
 
-/// Finds a member of the cluster to join. That cluster may have been recovered meanwhile, or have given way to the one
-/// that the node comes from.
+/// Finds a member of the cluster to join. That cluster may have been recovered meanwhile, or have been abandoned in
+/// favor of the node's former cluster.
 async fn find_cluster(rejoin: &Rejoin, seeds: &[String]) -> Result<(String, v1::ClusterStatusReply), String> {
     let more = seeds.iter().filter(|seed| !rejoin.addresses.contains(seed));
     let addresses: Vec<&String> = rejoin.addresses.iter().chain(more).collect();
@@ -197,7 +198,7 @@ async fn find_cluster(rejoin: &Rejoin, seeds: &[String]) -> Result<(String, v1::
     for (address, status) in addresses.into_iter().zip(statuses) {
         match status {
             Ok(status) if status.id == rejoin.cluster => return Ok((address.clone(), status)),
-            // The side that the node gives up may itself be a successor of the one to join.
+            // The node's former cluster may itself have been recovered from the one to join.
             Ok(status) if status.id == rejoin.former_cluster() => former = Some((address.clone(), status)),
             Ok(status) if is_recovered_cluster(address, rejoin).await => {
                 recovered = Some((address.clone(), status))
@@ -212,7 +213,8 @@ async fn find_cluster(rejoin: &Rejoin, seeds: &[String]) -> Result<(String, v1::
 }
 
 async fn status_with_leader(address: &str) -> Result<v1::ClusterStatusReply, String> {
-    let mut client = FleetClient::new(peer::channel(address).map_err(|_| "not host:port")?);
+    let mut client =
+        FleetClient::new(peer::channel(address).map_err(|_| "invalid address: expected host:port")?);
     let status =
         tokio::time::timeout(STATUS_TIMEOUT, client.cluster_status(v1::ClusterStatusRequest {})).await;
     let status = status.map_err(|_| "timed out")?.map_err(|status| status.message().to_owned())?.into_inner();
@@ -229,14 +231,15 @@ async fn is_recovered_cluster(address: &str, rejoin: &Rejoin) -> bool {
     matches!(reply, Ok(Ok(reply)) if reply.get_ref().successor.is_some())
 }
 
-/// Removes the old id from a cluster with members of 0.2, which cannot replace it in one step. Returns what is waited for.
+/// Removes the old id from a cluster with version 0.2 members, which cannot replace it in one step. Returns a message
+/// that says why the rejoin must wait.
 async fn remove_old_member(address: &str, old: v1::Node) -> String {
     let waiting = format!("waiting for the removal of the old id {}", old.id);
     if old.drain.is_some_and(|drain| drain.leaves) {
         return waiting;
     }
-    let Ok(channel) = peer::channel(address) else { return format!("{address}: not host:port") };
-    // By its name, which no other member has: a number could be the name of another one.
+    let Ok(channel) = peer::channel(address) else { return format!("{address}: expected host:port") };
+    // Identify the member by its unique name: a numeric id could be the name of another member.
     let request = v1::SetNodeRequest {
         node: old.name,
         action: Action::Remove.into(),
@@ -252,8 +255,8 @@ async fn remove_old_member(address: &str, old: v1::Node) -> String {
     }
 }
 
-/// Whether one of the addresses belongs to a member of the same cluster that has a leader. Without one the node could not
-/// be admitted, and its store, however damaged, may be the best that is left.
+/// Whether one of the addresses belongs to a member of the same cluster that has a leader. Without one the node could
+/// not be readmitted, and its store, however damaged, may be the best remaining copy.
 pub(crate) async fn has_live_cluster(identity: &Identity, addresses: &[String]) -> bool {
     let statuses = join_all(addresses.iter().map(|address| status_with_leader(address))).await;
     statuses

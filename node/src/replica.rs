@@ -1,4 +1,4 @@
-//! The Raft member of a node: store, consensus, and what the leader keeps beside them.
+//! A node's Raft member: the store, consensus, and the leader's in-memory state.
 
 use std::{
     collections::BTreeMap,
@@ -43,78 +43,79 @@ use crate::{
     server::error::ApiError,
 };
 
-/// How often the log is asked whether it wants a snapshot.
+/// How often to check whether the log needs a snapshot.
 const SNAPSHOT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A voter that was silent for so long is not counted on for a decision.
+/// Number of heartbeat intervals without contact after which a voter no longer counts toward the quorum.
 const QUORUM_TIMEOUT_HEARTBEATS: u32 = 10;
-/// How long the store may take to write out what it has.
+/// How long the store may take to flush and close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Everything a node has once it belongs to a cluster. Shared by the tasks that work on it.
+/// The state of a node that belongs to a cluster, shared by all control plane tasks.
 pub(crate) struct Replica {
     pub(crate) identity: Identity,
     pub(crate) raft: Raft<TypeConfig>,
     /// The applied state, published after every log entry.
     pub(crate) fleet: watch::Receiver<Arc<Fleet>>,
-    /// Follows the fleet on every node, so that a new leader has the time of the last one.
+    /// The cluster clock. Every node tracks it, so that a new leader continues from the previous leader's time.
     pub(crate) clock: FleetClock,
     pub(crate) proposer: Proposer,
     pub(crate) peers: Arc<Peers>,
     pub(crate) reports: Reports,
-    /// Random per start of the process.
+    /// A random id that changes with every start of the process.
     pub(crate) incarnation: u64,
-    /// The processes that report to this leader, by the identity that each one claims.
+    /// Detects two processes that report to this leader under the same node id.
     pub(crate) duplicates: DuplicateDetector,
-    /// How far the voters were seen to be, to tell them when they start again.
+    /// The highest progress observed for each voter, which it checks its store against after a restart.
     pub(crate) progress: Progress,
-    /// What comparing this replica with the others has found.
+    /// The results of the consistency checks between this replica and the others.
     pub(crate) consistency: Consistency,
-    /// When the leader last took a report of this node. A learner goes on naming one that is gone.
+    /// When the leader last acknowledged a report from this node. Needed because Raft on a learner keeps reporting a
+    /// leader that is down.
     last_report_ack: Mutex<Option<Instant>>,
-    /// The last answer to whether this node is led.
+    /// The most recently computed leader status.
     pub(crate) leader_status: Mutex<LeaderStatus>,
-    /// Whether this node led when its store was last written.
+    /// Whether this node was the leader when its store was last written.
     pub(crate) was_leader: bool,
-    /// `None` without a store.
+    /// Tracks the end of the Raft log; `None` without a store.
     pub(crate) log_end: Option<LogEnd>,
     pub(crate) leadership: LeadershipState,
-    /// Why the coordinator does nothing now; empty on a node that does not lead.
+    /// What the rollout coordinator is waiting for; empty unless this node is the leader.
     pub(crate) waiting: watch::Sender<Arc<Vec<WaitStatus>>>,
-    /// What nodes that give their traffic up wait for; empty on a node that does not lead.
+    /// What each draining node is waiting for; empty unless this node is the leader.
     pub(crate) drains: watch::Sender<Arc<BTreeMap<NodeId, Vec<String>>>>,
-    /// The balancers outside as this leader sees them; empty on a node that does not lead.
+    /// The observed state of the external balancers; empty unless this node is the leader.
     pub(crate) balancers: watch::Sender<Arc<Vec<ObservedBalancer>>>,
-    /// The same for people.
+    /// The status of each external balancer, as shown to users.
     pub(crate) balancer_statuses: BalancerStatuses,
-    /// Where balancers shall send what, on a node that leads and is asked for it.
+    /// The desired state of the balancers. Computed only on the leader, and only on demand.
     pub(crate) services: watch::Sender<Arc<Services>>,
-    /// Rounds with balancers that this node reaches.
+    /// Syncs the balancers that are reached from this node.
     pub(crate) local_syncer: LocalSyncer,
-    /// xDS streams that this leader answers.
+    /// The xDS streams that this leader serves.
     pub(crate) xds_subscribers: XdsSubscribers,
-    /// How apps are on this node, for balancers that ask.
+    /// The health of each app on this node, for balancers' health checks.
     pub(crate) app_health: watch::Sender<Arc<AppHealthMap>>,
-    /// The agents that ask.
+    /// The balancers that poll this node's agent-check port.
     pub(crate) agent_check_clients: AgentCheckClients,
-    /// What this node's metrics show of rollouts.
+    /// The apps for which this node exports rollout metrics.
     pub(crate) tracked_rollouts: metrics::TrackedRollouts,
-    /// This node stops, and the leader has seen that no balancer sends it anything new.
+    /// True once this node is stopping and the leader has confirmed that no balancer sends it new sessions.
     pub(crate) drained_by_balancers: watch::Sender<bool>,
     pub(crate) store: StoreStatus,
-    /// What a closed cluster begins with, on the node that makes it.
+    /// The initial CA, keys and users of a cluster with mTLS. Set only on the node that creates the cluster.
     pub(crate) bootstrap_trust: Option<Trust>,
-    /// Why the store is not open. Then this node serves on, reports, and takes no part in Raft.
+    /// Why the store is not open. If set, this node keeps serving and reporting, but does not take part in Raft.
     pub(crate) store_error: Option<String>,
-    /// What this node would like the fleet to know of it.
+    /// The member record that this node wants the cluster to store for it.
     pub(crate) member: Member,
     pub(crate) heartbeat: Duration,
-    /// A node that is silent for this long is given up.
+    /// How long a node may go without reporting before it counts as lost.
     pub(crate) lost_after: Duration,
 }
 
 impl Replica {
-    /// Starts Raft over an open store; it does not lead before `elections::run` asks for votes. The fleet that the store
-    /// remembers is published before this returns, so a node can serve it whether or not there is a leader.
+    /// Starts Raft on an open store. The node cannot become the leader before `elections::run` requests votes. The
+    /// stored fleet state is published before this returns, so the node can serve it even without a leader.
     pub(crate) async fn start(
         opened: OpenedStore,
         config: &Config,
@@ -126,10 +127,10 @@ impl Replica {
         let (log_end, bootstrap_trust) = (Some(log.end()), security::read_bootstrap_trust(config)?);
         let raft = Raft::new(identity.node, raft_config(config)?, network, log, state_machine)
             .await
-            .context("start Raft")?;
+            .context("failed to start Raft")?;
 
-        // Only the node that made the cluster ever does this, and a store that lost its log does not
-        // open: an empty log here is one that never held anything.
+        // Only the node that created the cluster initializes Raft. A store that has lost its log fails to open, so an
+        // empty log here has never had entries.
         if identity.node == FIRST_NODE && !raft.is_initialized().await? {
             let first = BasicNode::new(&config.cluster_advertise);
             raft.initialize(std::collections::BTreeMap::from([(FIRST_NODE, first)])).await?;
@@ -151,7 +152,7 @@ impl Replica {
         Ok((replica, proposer))
     }
 
-    /// Starts a replica for a node whose store cannot be opened: everything but Raft works on what it served last.
+    /// Starts a replica for a node whose store cannot be opened. Everything except Raft runs on the last known good state.
     pub(crate) async fn without_store(
         served: LastKnownGood,
         reason: String,
@@ -180,7 +181,7 @@ impl Replica {
         Ok(Self::new(raft, parts, config))
     }
 
-    /// Over a Raft that runs.
+    /// Creates a replica around a running Raft instance.
     pub(crate) fn new(
         raft: Raft<TypeConfig>,
         parts: StoreParts,
@@ -236,17 +237,17 @@ impl Replica {
         (replica, proposer_task)
     }
 
-    /// Ends Raft, and returns when the store is closed. The proposer must have been dropped.
+    /// Stops Raft, and returns when the store is closed. The proposer must have been dropped.
     pub(crate) async fn close(self: Arc<Self>) -> anyhow::Result<()> {
         self.store.close();
-        self.raft.shutdown().await.context("stop Raft")?;
+        self.raft.shutdown().await.context("failed to stop Raft")?;
         let store = self.store.clone();
         drop(self);
-        tokio::time::timeout(CLOSE_TIMEOUT, store.closed()).await.context("close the store")
+        tokio::time::timeout(CLOSE_TIMEOUT, store.closed()).await.context("failed to close the store")
     }
 
-    /// Whether no balancer sends `node`, which is stopping, new sessions of what it serves. Only a leader knows, and no
-    /// balancer that cannot be seen is counted.
+    /// Whether all balancers have stopped sending new sessions to the stopping `node`, for every app that it serves.
+    /// Always false on a follower. Balancers whose state cannot be observed are ignored.
     pub(crate) fn is_drained_by_balancers(&self, node: NodeId) -> bool {
         let balancers = self.balancer_statuses.observed(&self.fleet());
         let is_drained = |app: &AppName| match observed::drain_status(&balancers, node, app) {
@@ -256,7 +257,7 @@ impl Replica {
         self.leader_term().is_some() && self.reports.serving(node).iter().all(is_drained)
     }
 
-    /// How the disk under the store does.
+    /// Returns the status of the store's disk.
     pub(crate) fn disk(&self) -> DiskStatus {
         self.store_error.as_deref().map_or_else(|| DiskStatus::from_store(&self.store), DiskStatus::failed)
     }
@@ -275,13 +276,14 @@ impl Replica {
         self.clock.now()
     }
 
-    /// What makes the time of day of the fleet's clock, by the clock of this machine.
+    /// The offset from the cluster clock to this machine's wall clock.
     pub(crate) fn day_offset(&self) -> WallClockOffset {
         self.clock.advance_to(self.fleet.borrow().time);
         self.clock.day_offset()
     }
 
-    /// The leader that this node hears, or is. openraft goes on naming one that is gone until there is another.
+    /// Returns the leader, if it is this node or has been in contact recently. openraft alone keeps reporting a failed
+    /// leader until another one is elected.
     pub(crate) fn leader(&self) -> Option<NodeId> {
         let metrics = self.raft.metrics();
         let (leader, is_leader) = {
@@ -297,7 +299,7 @@ impl Replica {
         *self.last_report_ack.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
     }
 
-    /// There is a leader, and it answers.
+    /// Whether there is a leader that acknowledges this node's reports, or this node is the leader and has a quorum.
     pub(crate) fn has_live_leader(&self) -> bool {
         let timeout = self.heartbeat * QUORUM_TIMEOUT_HEARTBEATS;
         let last_ack = *self.last_report_ack.lock().unwrap_or_else(PoisonError::into_inner);
@@ -313,11 +315,11 @@ impl Replica {
         self.raft.metrics().borrow().last_log_index.unwrap_or(0)
     }
 
-    /// False: this node leads by name, and so many voters have gone silent that nothing can be decided.
+    /// On the leader, whether a majority of the voters is available. If not, nothing can be committed.
     pub(crate) fn has_quorum(&self) -> bool {
         let voters = self.raft.metrics().borrow().membership_config.clone();
         let voters: Vec<NodeId> = voters.membership().voter_ids().collect();
-        // One that a new leader has not heard of yet may be there. A busy one may miss a few heartbeats.
+        // A voter that has not reported to a new leader yet may be up, and a busy one may miss a few heartbeats.
         let timeout = self.heartbeat * QUORUM_TIMEOUT_HEARTBEATS;
         let is_unavailable = |node: &&NodeId| {
             let timed_out =
@@ -327,13 +329,13 @@ impl Replica {
         voters.iter().filter(is_unavailable).count() * 2 < voters.len()
     }
 
-    /// The term this node leads, if it does.
+    /// Returns the current term if this node is the leader.
     pub(crate) fn leader_term(&self) -> Option<u64> {
         leader_term(&self.raft.metrics().borrow())
     }
 }
 
-/// What a replica gets from its store, or in place of it.
+/// The parts of a replica that come from its store, or their substitutes if there is no store.
 pub(crate) struct StoreParts {
     pub(crate) identity: Identity,
     pub(crate) fleet: watch::Receiver<Arc<Fleet>>,
@@ -351,7 +353,7 @@ fn raft_config(config: &Config) -> anyhow::Result<Arc<openraft::Config>> {
         enable_elect: false,
         ..flotilla_raft_store::types::recommended_config(config.raft)
     };
-    Ok(Arc::new(config.validate().context("check the Raft timings")?))
+    Ok(Arc::new(config.validate().context("invalid Raft timings")?))
 }
 
 pub(crate) fn leader_term(metrics: &RaftMetrics<NodeId, BasicNode>) -> Option<u64> {
@@ -361,8 +363,8 @@ pub(crate) fn leader_term(metrics: &RaftMetrics<NodeId, BasicNode>) -> Option<u6
 pub(crate) const FIRST_NODE: NodeId = NodeId(1);
 
 impl Replica {
-    /// Proposes a change here, on the leader. The outer error says that there is no answer; the inner
-    /// one is the fleet's refusal.
+    /// Proposes a change on the leader. The outer error means that no result was obtained; the inner one is a rejection
+    /// by the state machine.
     pub(crate) async fn propose(
         &self,
         request: Option<RequestId>,
@@ -385,15 +387,15 @@ impl Replica {
         };
         metrics::record_proposal(result, started.elapsed());
         if let Ok(Ok(_)) = outcome {
-            // An answer comes when its entry is applied here.
+            // The result arrives only after the entry has been applied on this node.
             superseded.into_iter().for_each(|superseded| superseded.record_if_superseded(&self.fleet()));
         }
         Ok(outcome?)
     }
 }
 
-/// Keeps an eye on the store and on Raft. A store that failed once does not come back: it is closed and opened anew. A
-/// core that died for another reason ends the process.
+/// Monitors the store and Raft, and triggers snapshots. A failed store never recovers, so it is closed and reopened. If
+/// the Raft core fails for another reason, the process exits.
 pub(crate) async fn monitor(replica: Arc<Replica>) -> anyhow::Result<()> {
     let mut metrics = replica.raft.metrics();
     let mut poisoned = replica.store.poisoned();
@@ -405,7 +407,7 @@ pub(crate) async fn monitor(replica: Arc<Replica>) -> anyhow::Result<()> {
         if let Err(fatal) = &metrics.borrow_and_update().running_state {
             bail!("Raft stopped: {fatal}");
         }
-        // Cancel-safe: watch channels and intervals remember.
+        // Cancel-safe: watch channels and intervals keep their state.
         tokio::select! {
             changed = metrics.changed() => changed?,
             changed = poisoned.changed() => changed?,
@@ -413,7 +415,7 @@ pub(crate) async fn monitor(replica: Arc<Replica>) -> anyhow::Result<()> {
                 if replica.store.wants_snapshot() {
                     match replica.raft.trigger().snapshot().await {
                         Ok(()) => crate::metrics::record_snapshot("made"),
-                        Err(err) => warn!(error = %err, "snapshot not taken"),
+                        Err(err) => warn!(error = %err, "failed to trigger a snapshot"),
                     }
                 }
             }

@@ -1,6 +1,6 @@
-//! The last report of each node, as the leader heard it: soft state, lost with the leader.
+//! The last report that the leader has received from each node. This is soft state, which is lost when the leader changes.
 //!
-//! Nothing here is ever written to the log; only transitions that follow from it are.
+//! Reports are never written to the Raft log; only the transitions that follow from them are.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,9 +31,9 @@ const MISSED_HEARTBEATS_MAX: u32 = 3;
 /// A report of one node, as it is sent to the leader.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Report {
-    /// Number that rises with each report of a process. A report that arrives late is dropped.
+    /// Increases with each report of a process. A report that arrives out of order is dropped.
     pub(crate) sequence: u64,
-    /// Random number of the process, drawn at its start.
+    /// A random id that the process chooses at startup.
     pub(crate) incarnation: u64,
     pub(crate) applied: u64,
     pub(crate) connections: u64,
@@ -42,17 +42,17 @@ pub(crate) struct Report {
     pub(crate) stopping: bool,
     pub(crate) disk: DiskStatus,
     pub(crate) confirmed_drains: BTreeSet<AppName>,
-    /// What specs can name there and not everywhere, see [`crate::extensions`].
+    /// The extensions that specs can use on this node, but not necessarily on others; see [`crate::extensions`].
     pub(crate) extensions: Arc<BTreeSet<String>>,
     pub(crate) stats: BTreeMap<(AppName, GenerationId), GenerationStats>,
     pub(crate) baselines: BTreeMap<(AppName, GenerationId), Baseline>,
     pub(crate) generations: GenerationReports,
 }
 
-/// What a report says about the generations on its node.
+/// The state of a node's generations in a report, either in full or as a delta.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum GenerationReports {
-    /// Nothing differs from the report before.
+    /// Nothing has changed since the previous report.
     Unchanged,
     /// The differences from the report with this `sequence`.
     Delta {
@@ -64,7 +64,7 @@ pub(crate) enum GenerationReports {
 }
 
 impl GenerationReports {
-    /// The difference between two reports. `sequence` is that of the report that had `before`.
+    /// Computes the delta between two reports. `sequence` is that of the report that contained `previous`.
     pub(crate) fn diff(sequence: u64, previous: &Generations, current: &Generations) -> Self {
         let (mut changed, mut removed) = (Generations::new(), Vec::new());
         for difference in previous.diff(current) {
@@ -83,11 +83,11 @@ impl GenerationReports {
 }
 
 pub(crate) struct Reports {
-    /// How long a node may be silent before it counts as down.
+    /// How long a node may go without reporting before it counts as down.
     report_timeout: Duration,
     latest: Mutex<BTreeMap<NodeId, ReceivedReport>>,
     events: Mutex<EventDetector>,
-    /// Since when this node has led; `None` if it does not.
+    /// When this node became the leader; `None` if it is not the leader.
     leader_since: Mutex<Option<Instant>>,
     changed: watch::Sender<()>,
 }
@@ -96,7 +96,7 @@ struct ReceivedReport {
     at: Instant,
     /// Since when the node has reported without a gap longer than `report_timeout`.
     live_since: Instant,
-    /// The last report, whose generations are kept apart.
+    /// The last report. Its generations are stored separately, in `generations`.
     report: Report,
     generations: Generations,
 }
@@ -112,8 +112,8 @@ impl Reports {
         }
     }
 
-    /// Stores a report. Returns false if the report leaves out something that this table does not know either: the
-    /// node must then send a whole one.
+    /// Stores a report. Returns false if it is a delta against a report that is unknown here, in which case the node
+    /// must send a full one.
     pub(crate) fn insert(&self, node: NodeId, mut report: Report, now: Instant) -> bool {
         let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
         let previous = latest.get(&node).filter(|previous| previous.report.incarnation == report.incarnation);
@@ -142,12 +142,12 @@ impl Reports {
         true
     }
 
-    /// Fires when a node comes back, or reports something other than "still the same".
+    /// Returns a receiver that is notified when a node becomes live again or reports a change.
     pub(crate) fn changes(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }
 
-    /// Takes the notes for the log of events about what happened on the nodes since the last call.
+    /// Takes the events that were derived from reports since the last call, for the event log.
     pub(crate) fn take_events(&self) -> Vec<Transition> {
         std::mem::take(&mut self.events.lock().unwrap_or_else(PoisonError::into_inner).pending)
     }
@@ -157,13 +157,13 @@ impl Reports {
         latest.get(&node).is_some_and(|received| received.at.elapsed() <= self.report_timeout)
     }
 
-    /// Whether the last report of `node` said that its disk takes no changes.
+    /// Whether the last report of `node` said that its disk is not writable.
     pub(crate) fn is_disk_unwritable(&self, node: NodeId) -> bool {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
         latest.get(&node).is_some_and(|received| received.report.disk.is_unwritable)
     }
 
-    /// Whether `node` is live and its disk takes changes.
+    /// Whether `node` is live and its disk is writable.
     pub(crate) fn is_healthy(&self, node: NodeId) -> bool {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
         let is_healthy = |received: &ReceivedReport| {
@@ -201,7 +201,7 @@ impl Reports {
         latest.get(&node)?.generations.get(key).map(|reported| GenerationReport::clone(reported))
     }
 
-    /// Apps that a node serves, by its last report.
+    /// Returns the apps that a node serves, according to its last report.
     pub(crate) fn serving(&self, node: NodeId) -> BTreeSet<AppName> {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
         let reported = latest.get(&node).map(|received| &received.generations);
@@ -210,30 +210,32 @@ impl Reports {
         serving.map(|((app, _), _)| app.clone()).collect()
     }
 
-    /// Apps that drain on a node and whose drain was told to every agent check that asks there.
+    /// Returns the apps that are draining on a node and whose drain it has reported to every balancer's agent check.
     pub(crate) fn confirmed_drains(&self, node: NodeId) -> BTreeSet<AppName> {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
         let live = latest.get(&node).filter(|received| received.at.elapsed() <= self.report_timeout);
         live.map(|received| received.report.confirmed_drains.clone()).unwrap_or_default()
     }
 
-    /// Whether a leader may call silent nodes down: after this time it has heard from all that live.
+    /// Whether this node has been the leader long enough to have received a report from every live node, so that it may
+    /// declare the others down.
     pub(crate) fn grace_period_elapsed(&self, leader_for: Duration) -> bool {
         leader_for >= self.report_timeout
     }
 
-    /// Sets since when this node has led; `None` if it does not.
+    /// Sets when this node became the leader; `None` if it is not the leader.
     pub(crate) fn set_leader_since(&self, since: Option<Instant>) {
         *self.leader_since.lock().unwrap_or_else(PoisonError::into_inner) = since;
     }
 
-    /// What a leader has heard from the nodes. `None` if this node does not lead, because then nobody reports to it.
+    /// Returns the observed state of all nodes; `None` if this node is not the leader, because only the leader receives
+    /// reports.
     pub(crate) fn observed_if_leader(&self) -> Option<ObservedState> {
         let since = *self.leader_since.lock().unwrap_or_else(PoisonError::into_inner);
         since.map(|since| self.observed(since.elapsed()))
     }
 
-    /// The reports as plain data, for the plan.
+    /// Returns a snapshot of the reports for the planner.
     pub(crate) fn observed(&self, leader_for: Duration) -> ObservedState {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
         let reports = latest.iter().map(|(&node, received)| {
@@ -262,7 +264,7 @@ impl Reports {
     }
 }
 
-/// The generations of a node after a report. `None` if the report builds on one that is not known here.
+/// Returns a node's generations after applying `update`; `None` if it is based on a report that is unknown here.
 fn apply_update(previous: Option<&ReceivedReport>, update: GenerationReports) -> Option<Generations> {
     match update {
         GenerationReports::Full(generations) => Some(generations),
@@ -290,7 +292,7 @@ mod tests {
         (AppName::parse("web").unwrap(), GenerationId(generation))
     }
 
-    /// Generations with the number of their pins.
+    /// Builds generation reports from pairs of a generation id and its pin count.
     fn with_pins<const N: usize>(in_use: [(u64, u64); N]) -> Generations {
         let entries = in_use.map(|(generation, in_use)| {
             let report = GenerationReport {
@@ -350,7 +352,7 @@ mod tests {
         assert_eq!(pins(&reports), Some(5));
         assert!(
             !reports.insert(NODE, report(2, 1, GenerationReports::Unchanged), Instant::now()),
-            "a new process starts anew"
+            "a new process has no base"
         );
     }
 
@@ -366,7 +368,7 @@ mod tests {
         assert!(reports.insert(NODE, report(1, 2, GenerationReports::Full(first.clone())), Instant::now()));
         assert!(reports.insert(NODE, report(1, 3, diff(2, &first, &second)), Instant::now()));
         assert_eq!(of_node(), second);
-        // The report in between was lost on its way, so this one cannot be understood.
+        // The previous report was lost, so this delta cannot be applied.
         assert!(!reports.insert(NODE, report(1, 5, diff(4, &second, &third)), Instant::now()));
         assert_eq!(of_node(), second);
         assert!(reports.insert(NODE, report(1, 6, GenerationReports::Unchanged), Instant::now()));
@@ -400,7 +402,7 @@ mod tests {
         reports.insert(NODE, report(1, 1, GenerationReports::Full(with_pins([(7, 5)]))), Instant::now());
         let mut changes = reports.changes();
         reports.insert(NODE, report(1, 2, GenerationReports::Unchanged), Instant::now());
-        assert!(!changes.has_changed().unwrap(), "still the same is no news");
+        assert!(!changes.has_changed().unwrap(), "an unchanged report does not notify");
         tokio::time::advance(HEARTBEAT * 4).await;
         assert!(!reports.is_live(NODE));
         reports.insert(NODE, report(1, 3, GenerationReports::Unchanged), Instant::now());

@@ -1,5 +1,5 @@
-//! The coordinator: on the leader, turns what the fleet wants and what the nodes report into the next commands. Each
-//! round takes a snapshot, plans, and proposes; all decisions are made in `plan`.
+//! The rollout coordinator. On the leader, it derives the next commands from the desired state and the node reports.
+//! Each round takes a snapshot, plans, and proposes; all decisions are made in `plan`.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -30,29 +30,30 @@ use observed::ObservedState;
 use plan::Plan;
 use window::BakeWindows;
 
-/// How often the plan is made anew without an event, because bakes, deadlines and silences pass without one.
+/// Interval of replanning when nothing changes, because bakes, deadlines and heartbeat timeouts expire without a
+/// notification.
 const TICK: Duration = Duration::from_millis(100);
-/// Pause after a proposal that got no answer. The fleet is read again before anything is proposed again.
+/// Delay after a proposal with an unknown outcome. The fleet state is read again before the next proposal.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Most commands in one round; the next round goes on. The proposer has no room for any number of them.
+/// Maximum number of planned commands per round, because the proposal queue is bounded. The rest follow in the next round.
 const COMMANDS_MAX: usize = 512;
-/// How long commands that only tidy up wait for others like them: entries that nobody waits for would stand in the
-/// way of those that somebody does wait for.
+/// How long cleanup commands are delayed so that they can be batched. Otherwise their log entries would hold up those
+/// that a user is waiting for.
 const CLEANUP_DELAY: Duration = Duration::from_millis(100);
-/// Number of ticks in which all apps are looked at, a part in each: ten thousand at once would hold up changed apps,
-/// and traffic. This look should find nothing; it is for what nobody thought of.
+/// Number of ticks over which a full resync of all apps is spread: planning 10,000 apps at once would delay changed
+/// apps and traffic. The resync is a safety net and should find nothing to do.
 const RESYNC_TICKS: usize = 100;
-/// Time between two samples of the load of apps that scale by themselves.
+/// Interval between load samples of autoscaled apps.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Time between two looks at whether apps should move: a move takes a second or two.
+/// Interval between rebalance checks. Moving an app takes a second or two.
 const REBALANCE_INTERVAL: Duration = Duration::from_secs(5);
-/// Most apps for which the look at moves runs right here: that is over sooner than a thread begins.
+/// Maximum number of apps for which the rebalance check runs inline, where that is faster than starting a thread.
 const INLINE_REBALANCE_APPS_MAX: usize = 32;
-/// Shortest time between two corrections of the time of day: a clock that jumps to and fro must not fill the log.
+/// Minimum interval between corrections of the wall-clock offset, so that an unstable clock cannot fill the Raft log.
 const CLOCK_CORRECTION_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Runs the coordinator. Every node does; it acts while the node leads.
+/// Runs the rollout coordinator. It runs on every node, but acts only while the node is the leader.
 pub(crate) async fn run(replica: Arc<Replica>) -> anyhow::Result<()> {
     let mut fleet = replica.fleet.clone();
     let mut reports = replica.reports.changes();
@@ -89,9 +90,9 @@ pub(crate) async fn run(replica: Arc<Replica>) -> anyhow::Result<()> {
         {
             tokio::time::sleep(RETRY_DELAY).await;
         }
-        // Cancel-safe: watch channels and intervals remember.
+        // Cancel-safe: watch channels and intervals keep their state.
         tokio::select! {
-            // Whatever comes first leads to a look at everything; in one order, a simulated run is always the same.
+            // Every branch triggers the same round. A fixed polling order keeps simulated runs deterministic.
             biased;
             changed = fleet.changed() => changed?,
             changed = reports.changed() => changed?,
@@ -102,32 +103,32 @@ pub(crate) async fn run(replica: Arc<Replica>) -> anyhow::Result<()> {
     }
 }
 
-/// What the coordinator remembers while this node leads.
+/// State of the rollout coordinator during one term as leader.
 struct Coordinator {
     term: u64,
     since: Instant,
-    /// When the fleet was last told the time of day.
+    /// When the wall-clock offset was last proposed.
     clock_corrected_at: Instant,
-    /// When the last look at whether apps should move began.
+    /// When the last rebalance check started.
     rebalanced_at: Instant,
-    /// A look at whether apps should move, on a thread of its own: at ten thousand apps it takes a while, and nobody
-    /// waits for it.
+    /// The rebalance check that is running on the blocking pool. With 10,000 apps it is slow, and rounds do not wait
+    /// for it.
     rebalance_task: Option<JoinHandle<(RebalanceInputs, Vec<Transition>)>>,
-    /// The state of the fleet in which the last look found nothing to move, so that it need not be looked at again.
+    /// Inputs for which the last rebalance check found nothing to move. The check is skipped until they change.
     last_balanced: Option<RebalanceInputs>,
     sampled_at: Instant,
     demands: autoscale::DemandHistory,
     windows: BakeWindows,
     dirty_set: DirtySet,
-    /// Since when commands that only tidy up have been held back; `None` = none are.
+    /// When cleanup commands were first deferred; `None` if none are deferred.
     cleanup_deferred_since: Option<Instant>,
-    /// When a part of all apps was last looked at.
+    /// When the last batch of the periodic resync was planned.
     resynced_at: Instant,
     /// Log index at which this leader took control of the rollouts; `None` if it has not yet.
     in_control_since: Option<u64>,
 }
 
-/// Everything that decides whether apps should move.
+/// The state that a rebalance check depends on.
 #[derive(PartialEq)]
 struct RebalanceInputs {
     /// Log index of the fleet.
@@ -159,7 +160,7 @@ impl Coordinator {
 }
 
 impl Coordinator {
-    /// Makes one round. Returns false if a proposal got no answer, so that its effect is unknown.
+    /// Runs one round of planning and proposing. Returns false if the outcome of a proposal is unknown.
     async fn run_round(&mut self, replica: &Replica) -> bool {
         let fleet = replica.fleet();
         if fleet.cluster.id.0.is_empty() {
@@ -212,15 +213,15 @@ impl Coordinator {
         self.propose(replica, changes).await
     }
 
-    /// The command by which this leader takes control, or corrects the time of day after the clock of its machine was
-    /// put right; `None` if neither is due.
+    /// Returns the command by which this leader takes control of rollouts, or updates the wall-clock offset after the
+    /// system clock was adjusted; `None` if neither is due.
     fn take_control(&mut self, replica: &Replica, fleet: &Fleet) -> Option<Change> {
-        // A member of an older version ignores the offset, so people are told the time on the fleet's clock
-        // everywhere.
+        // Members older than 0.2 ignore the offset. While there are any, all nodes display the fleet's clock without an
+        // offset.
         let is_supported = fleet.supported_schema_version() >= SchemaVersion::V0_2;
         let day_offset = if is_supported { replica.day_offset() } else { WallClockOffset::default() };
         if fleet.cluster.controller.term < self.term {
-            info!(term = self.term, "takes control of the rollouts");
+            info!(term = self.term, "taking control of rollouts");
         } else if !clock::needs_correction(fleet.cluster.day_offset, day_offset)
             || self.clock_corrected_at.elapsed() < CLOCK_CORRECTION_INTERVAL
         {
@@ -252,8 +253,8 @@ impl Coordinator {
         plan
     }
 
-    /// Returns the moves that a look in an earlier round has found, and begins the next look when it is time. If the
-    /// fleet has changed since, it refuses the moves.
+    /// Returns the moves found by a finished rebalance check, and starts the next check when it is due. If the fleet
+    /// has changed in the meantime, the state machine rejects the moves.
     async fn rebalance(&mut self, fleet: &Arc<Fleet>, observed: &ObservedState) -> Vec<Transition> {
         if let Some(finished) = self.rebalance_task.take_if(|task| task.is_finished()) {
             let Ok((inputs, moves)) = finished.await else { return Vec::new() };
@@ -283,7 +284,7 @@ impl Coordinator {
         Vec::new()
     }
 
-    /// Leaves out commands that only tidy up until some time has passed. The next plan has them again.
+    /// Drops cleanup commands until `CLEANUP_DELAY` has passed. The next plan contains them again.
     fn defer_cleanup(&mut self, commands: &mut Vec<Transition>) {
         if commands.iter().all(is_urgent) {
             self.cleanup_deferred_since = None;
@@ -302,8 +303,8 @@ impl Coordinator {
         }
     }
 
-    /// Proposes changes all at once: the proposer packs them into as few log entries as fit. Returns false if one of
-    /// them got no answer.
+    /// Proposes the changes concurrently, so that the proposer can batch them into few log entries. Returns false if
+    /// the outcome of any of them is unknown.
     async fn propose(&self, replica: &Replica, changes: impl IntoIterator<Item = Change>) -> bool {
         let fleet = replica.fleet();
         let propose = |change| {
@@ -315,10 +316,10 @@ impl Coordinator {
         while let Some((ending, response)) = responses.next().await {
             match response {
                 Ok(Ok(_)) => ending.into_iter().for_each(metrics::RolloutOutcome::record),
-                // The fleet has moved on between the look and the commit; the next look sees how.
-                Ok(Err(rejection)) => debug!(%rejection, "transition refused"),
+                // The fleet changed between planning and commit; the next round plans from the new state.
+                Ok(Err(rejection)) => debug!(%rejection, "transition rejected"),
                 Err(error) => {
-                    warn!(error = %error, "transition not proposed");
+                    warn!(error = %error, "failed to propose a transition");
                     outcomes_known = false;
                 }
             }
@@ -327,7 +328,7 @@ impl Coordinator {
     }
 }
 
-/// Whether somebody waits for the transition, or for what comes after it.
+/// Whether the transition must be proposed immediately. Only cleanup can be deferred.
 fn is_urgent(transition: &Transition) -> bool {
     match transition {
         Transition::Advance { .. }
@@ -361,18 +362,18 @@ fn log(transition: &Transition) {
     match transition {
         Transition::Complete { app, generation } => info!(%app, %generation, "rollout complete"),
         Transition::RollBack { app, generation, reason } => {
-            warn!(%app, %generation, %reason, "rollout goes back");
+            warn!(%app, %generation, %reason, "rolling back");
         }
         Transition::RolledBack { app, generation, missing } if missing.is_empty() => {
-            info!(%app, %generation, "rollout is back");
+            info!(%app, %generation, "rollback complete");
         }
         Transition::RolledBack { app, generation, missing } => {
-            warn!(%app, %generation, %missing, "rollout is not back everywhere");
+            warn!(%app, %generation, %missing, "rollback failed on some nodes");
         }
         Transition::Pause { app, generation, reason } => {
-            warn!(%app, %generation, %reason, "rollout stops where it stands");
+            warn!(%app, %generation, %reason, "rollout paused");
         }
-        Transition::AdvanceDrain { node, phase, why } => info!(%node, %phase, %why, "drain"),
+        Transition::AdvanceDrain { node, phase, why } => info!(%node, %phase, %why, "drain phase changed"),
         Transition::TellPresence { node, presence: Presence::Down, why } => {
             warn!(%node, %why, "node is down")
         }
@@ -381,11 +382,11 @@ fn log(transition: &Transition) {
             info!(%node, "node has stopped")
         }
         Transition::Scale { app, replicas, short, reason } => {
-            info!(%app, replicas, short, %reason, "replicas");
+            info!(%app, replicas, short, %reason, "autoscaler decision");
         }
-        Transition::Note { app, node, message } => warn!(%app, %node, %message, "reported"),
+        Transition::Note { app, node, message } => warn!(%app, %node, %message, "node reported an event"),
         Transition::ChoosePorts { node, app, generation, taken } => {
-            warn!(%node, %app, %generation, ?taken, "another process has the ports; others are chosen");
+            warn!(%node, %app, %generation, ?taken, "ports are in use by another process; reallocating");
         }
         Transition::Advance { .. }
         | Transition::Assign { .. }

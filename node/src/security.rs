@@ -1,9 +1,9 @@
-//! The identity of this node towards others, and theirs towards it.
+//! Cluster security: this node's identity, and the authentication and authorization of its callers.
 //!
-//! In a closed cluster every member has a key, which the fleet knows (`Fleet::trust`), and a certificate for it, by
-//! which clients and newcomers recognise a member. `accept` begins connections, `caller` finds out who is at their
-//! other end, `roles` says what each caller may do, and `gate` decides. In an open cluster whoever reaches the port
-//! may do everything.
+//! In a secured (mTLS) cluster every member has a key, which is registered in `Fleet::trust`, and a certificate for it,
+//! with which clients and joining nodes verify the member. `accept` accepts connections, `caller` authenticates the
+//! peer, `roles` defines what each caller may do, and `authz` enforces it. In an insecure cluster anyone who can reach
+//! the port has full access.
 
 use std::{
     path::Path,
@@ -84,13 +84,13 @@ use crate::{
 /// Time between two checks of whether this node's certificate has to be renewed.
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Identity of this process. Like metrics and logs it belongs to the process, and a process is one node; so code that
-/// calls other nodes does not have to carry it along.
+/// This node's identity. Like metrics and logs it is global, because a process is one node, so code that calls other
+/// nodes does not have to pass it around.
 static IDENTITY: RwLock<Option<Arc<Identity>>> = RwLock::new(None);
-/// The fleet by which this node recognises the others; `None` until the node is a member.
+/// The cluster state against which this node authenticates its peers; `None` until the node is a member.
 static FLEET: RwLock<Option<watch::Receiver<Arc<Fleet>>>> = RwLock::new(None);
 
-/// Identity of this node; `None` if it belongs to no closed cluster.
+/// This node's identity; `None` if it is not a member of a secured cluster.
 pub(crate) fn identity() -> Option<Arc<Identity>> {
     IDENTITY.read().unwrap_or_else(PoisonError::into_inner).clone()
 }
@@ -99,7 +99,7 @@ fn set_identity(identity: Identity) {
     *IDENTITY.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(identity));
 }
 
-/// Standing of a key in the fleet, as far as this node has heard.
+/// The status of a node key in the cluster state that this node has applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum KeyStatus {
     Member(NodeId),
@@ -127,7 +127,7 @@ fn key_status_in(fleet: &Fleet, key: &KeyDigest) -> KeyStatus {
 }
 
 /// Loads this node's key and certificate. This comes before anything is served: the key decrypts the secrets of the
-/// fleet, and a member of a closed cluster requires mTLS from its first connection.
+/// cluster, and a member of a secured cluster requires mTLS from its first connection.
 ///
 /// A certificate that is missing or damaged is issued again from `last_known`, the last known good state.
 pub(crate) fn load(config: &Config, last_known: Option<&Fleet>) -> anyhow::Result<()> {
@@ -154,7 +154,7 @@ pub(crate) fn load(config: &Config, last_known: Option<&Fleet>) -> anyhow::Resul
     }
 }
 
-/// Whether these bytes are a public key of the kind that nodes and users have.
+/// Whether the bytes are a public key of the type that nodes and users have (P-256).
 #[cfg(any(test, fuzzing))]
 pub(crate) fn is_public_key(bytes: &[u8]) -> bool {
     PublicKey::parse(bytes).is_some()
@@ -164,7 +164,7 @@ fn add_duration(now: Timestamp, time: Duration) -> Timestamp {
     Timestamp(now.0.saturating_add(u64::try_from(time.as_millis()).unwrap_or(u64::MAX)))
 }
 
-/// The secret by which clients of HTTP/3 recognise this node after it has started again.
+/// Derives the secret for QUIC stateless reset tokens, which must stay the same across restarts of this node.
 pub(crate) fn stateless_reset_secret(data_dir: &Path) -> anyhow::Result<[u8; 32]> {
     Ok(NodeSecret::load_or_generate(data_dir)?.derive(b"flotilla stateless reset\0"))
 }
@@ -175,25 +175,25 @@ fn exchange_public_key(secret: &NodeSecret) -> Blob {
 
 fn node_key(digest: &KeyDigest, exchange: &Blob, data_key: &DataKey) -> anyhow::Result<NodeKey> {
     let data_key_number = data_key.number();
-    let data_key = data_key.wrap(exchange).context("read the key of the node")?;
+    let data_key = data_key.wrap(exchange).context("failed to read the node's key")?;
     Ok(NodeKey { digest: *digest, exchange: exchange.clone(), data_key, data_key_number })
 }
 
-/// The public keys that a node shows when it wants to join.
+/// The public keys that a node sends in its join request.
 pub(crate) fn public_keys(config: &Config) -> anyhow::Result<v1::NodePublicKey> {
     let secret = NodeSecret::load_or_generate(&config.data_dir)?;
     Ok(v1::NodePublicKey { public_key: secret.public_key(), exchange: exchange_public_key(&secret).0 })
 }
 
-/// Reads the token in `[join] token_file`; `None` = no file is set.
+/// Reads the token in `[join] token_file`. Returns `None` if no file is configured.
 pub(crate) fn join_token(config: &Config) -> anyhow::Result<Option<Token>> {
     let Some(path) = &config.join_token_file else { return Ok(None) };
     let read = || anyhow::Ok(std::fs::read_to_string(path)?.parse::<Token>()?);
-    read().map(Some).with_context(|| format!("read the token in {}", path.display()))
+    read().map(Some).with_context(|| format!("failed to read the join token from {}", path.display()))
 }
 
-/// Stores the certificate with which a closed cluster has let this node in, so that the node is closed from here on.
-/// Does nothing if the cluster is open.
+/// Stores the certificate that a secured cluster issued when it admitted this node, which uses mTLS from then on. Does
+/// nothing if the cluster is insecure.
 pub(crate) fn install_join_certificate(config: &Config, reply: &v1::AdmitReply) -> anyhow::Result<()> {
     if reply.certificate.is_empty() {
         return Ok(());
@@ -201,7 +201,7 @@ pub(crate) fn install_join_certificate(config: &Config, reply: &v1::AdmitReply) 
     let certificates = Certificates {
         own: Blob(reply.certificate.clone()),
         authorities: reply.authorities.iter().cloned().map(Blob).collect(),
-        // It follows from the fleet, which this node has not heard of yet.
+        // The cross certificate comes from the cluster state, which this node has not received yet.
         cross: Blob::default(),
         predecessors: Vec::new(),
     };
@@ -211,14 +211,16 @@ pub(crate) fn install_join_certificate(config: &Config, reply: &v1::AdmitReply) 
     Ok(())
 }
 
-/// Seals something that only nodes may read. `what` names it in the error that an open cluster answers with.
+/// Encrypts content that only nodes may read. `what` names the content in the error that an insecure cluster returns.
 pub(crate) fn seal(fleet: &Fleet, content: &[u8], what: &str) -> Result<Blob, Status> {
     if fleet.trust.as_ref().is_none_or(|trust| trust.is_open) {
         return Err(status(
             tonic::Code::FailedPrecondition,
-            &format!("this cluster is open, and keeps no {what}: whoever reaches a node could read them"),
+            &format!(
+                "this cluster is insecure (no mTLS), so it stores no {what}: anyone who can reach a node could read them"
+            ),
             "E0613",
-            "`flotilla cluster secure` closes it while it serves",
+            "`flotilla cluster secure` enables mTLS without downtime",
         ));
     }
     identity().ok_or(ApiError::Starting)?;
@@ -233,35 +235,36 @@ pub(crate) fn unseal(fleet: &Fleet, sealed: &Blob) -> anyhow::Result<Vec<u8>> {
     Ok(own_data_key(fleet)?.open(sealed)?)
 }
 
-/// The data key of the cluster, for sealing or opening many values: unwrapping it takes a key exchange.
+/// The cluster's data key, for encrypting or decrypting many values: unwrapping it takes a key exchange.
 pub(crate) fn own_data_key(fleet: &Fleet) -> anyhow::Result<DataKey> {
     let identity = identity().context("this node has no certificate yet")?;
     data_key(fleet, &identity)
 }
 
-/// Unwraps the data key of the cluster, which opens what the fleet has sealed.
+/// Unwraps the cluster's data key, which decrypts the sealed values in the cluster state.
 fn data_key(fleet: &Fleet, identity: &Identity) -> anyhow::Result<DataKey> {
     data_key_of(fleet, &identity.secret)
 }
 
 fn data_key_of(fleet: &Fleet, secret: &NodeSecret) -> anyhow::Result<DataKey> {
-    let trust = fleet.trust.as_ref().context("the cluster is open")?;
-    let node = fleet.member_of(&secret.digest()).context("the fleet does not know this node yet")?;
+    let trust = fleet.trust.as_ref().context("the cluster is insecure (no mTLS)")?;
+    let node =
+        fleet.member_of(&secret.digest()).context("this node's key is not in the cluster state yet")?;
     Ok(DataKey::unwrap(&trust.nodes[&node].data_key, &trust.former_keys, &secret.exchange_key())?)
 }
 
-/// How this node calls others.
+/// The TLS settings of this node's connections to other nodes.
 pub(crate) struct ClientTls {
-    /// TLS settings for calls to other nodes; `None` = calls are in clear text.
+    /// The client configuration; `None` means plaintext.
     pub(crate) tls: Option<Arc<ClientConfig>>,
-    /// Whether a node that has no certificate yet is called in clear text, because the cluster is still being closed.
+    /// Whether to fall back to plaintext for a peer that has no certificate yet, because mTLS is still being enabled.
     pub(crate) plaintext_fallback: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TlsMode {
     Plaintext,
-    /// Calls use TLS if the other node can, and clear text otherwise.
+    /// Use TLS if the peer supports it, and plaintext otherwise.
     Preferred,
     Required,
 }
@@ -285,20 +288,20 @@ pub(crate) fn client_tls() -> ClientTls {
     ClientTls { tls, plaintext_fallback: fleet.as_ref().is_some_and(is_open) }
 }
 
-/// Makes this node recognise others by the fleet of `replica`, and renews its certificate, if due, before it calls
-/// them.
+/// Makes this node authenticate peers against the state of `replica`, and renews its certificate, if due, before it
+/// connects to them.
 pub(crate) fn track_fleet(replica: &Replica, config: &Config) {
     *FLEET.write().unwrap_or_else(PoisonError::into_inner) = Some(replica.fleet.clone());
     renew_if_due(&replica.fleet(), config);
 }
 
-/// Keeps the certificate of this node fresh, as long as it runs, and gets one when an open cluster is to be closed.
+/// Renews this node's certificate for as long as the node runs, and issues the first one when mTLS is being enabled.
 pub(crate) async fn renewal_loop(replica: Arc<Replica>, config: Arc<Config>) -> anyhow::Result<()> {
     let mut fleet = replica.fleet.clone();
     let mut interval = tokio::time::interval(RENEWAL_CHECK_INTERVAL);
     let mut last_trust = None;
     loop {
-        // Cancel-safe: intervals and watch channels remember.
+        // Cancel-safe: neither an interval tick nor a change of a watch channel is lost.
         let is_time = tokio::select! {
             _ = interval.tick() => true,
             changed = fleet.changed() => changed.map(|()| false)?,
@@ -316,12 +319,12 @@ pub(crate) async fn renewal_loop(replica: Arc<Replica>, config: Arc<Config>) -> 
     }
 }
 
-/// Renews this node's certificate if it is due or the authorities have changed. Every member can sign, so this needs
-/// neither a leader nor a connection. If it fails, the node goes on with what it has: the others know it by its key.
+/// Renews this node's certificate if it is due or the CAs have changed. Every member can sign, so this needs neither a
+/// leader nor a connection. On failure the node keeps its current certificate: its peers recognize it by its key.
 fn renew_if_due(fleet: &Fleet, config: &Config) {
     let current = identity();
     let Some(trust) = &fleet.trust else {
-        // The cluster was to be closed, and that was called off.
+        // Enabling mTLS was canceled.
         if current.is_some() && !fleet.cluster.id.0.is_empty() {
             clear_identity(config);
         }
@@ -349,9 +352,9 @@ fn renew_if_due(fleet: &Fleet, config: &Config) {
     match renew() {
         Ok(renewed) => {
             install(renewed, config);
-            info!("this node has a new certificate");
+            info!("issued a new node certificate");
         }
-        Err(err) => warn!(error = format!("{err:#}"), "the certificate of this node is not renewed yet"),
+        Err(err) => warn!(error = format!("{err:#}"), "failed to renew the node certificate"),
     }
 }
 
@@ -361,9 +364,9 @@ fn issue_node_certificate(
     secret: Arc<NodeSecret>,
     config: &Config,
 ) -> anyhow::Result<Identity> {
-    let trust = fleet.trust.as_ref().context("the cluster is open")?;
+    let trust = fleet.trust.as_ref().context("the cluster is insecure (no mTLS)")?;
     let signer = Signer::of(trust, &data_key_of(fleet, &secret)?)?;
-    let public = PublicKey::parse(&secret.public_key()).context("read its own key")?;
+    let public = PublicKey::parse(&secret.public_key()).context("failed to parse the node's public key")?;
     let own = Blob(signer.sign(CertSubject::Node(&config.name), &public, clock::now())?);
     let (cas, cross) = ca_certificates(trust);
     Identity::new(
@@ -383,7 +386,8 @@ fn predecessor_chains(trust: &Trust) -> Vec<Blob> {
     trust.predecessors.iter().flat_map(|old| &old.chain).cloned().collect()
 }
 
-/// Uses a certificate that this node has issued to itself, even if it cannot be stored: the next start issues another.
+/// Stores and activates a certificate that this node has issued to itself. It is used even if it cannot be stored: the
+/// next start issues another.
 fn install(identity: Identity, config: &Config) {
     if let Err(error) = identity.save(&config.data_dir) {
         warn!(error = format!("{error:#}"), "failed to store the node certificate");
@@ -394,11 +398,11 @@ fn install(identity: Identity, config: &Config) {
 fn clear_identity(config: &Config) {
     match Identity::remove_certificates(&config.data_dir) {
         Ok(()) => *IDENTITY.write().unwrap_or_else(PoisonError::into_inner) = None,
-        Err(err) => warn!(error = format!("{err:#}"), "the certificate of this node is not put away"),
+        Err(err) => warn!(error = format!("{err:#}"), "failed to remove the node certificate"),
     }
 }
 
-/// Whether a certificate is due for renewal. It is at two thirds of its life, which leaves a third to mend a failure.
+/// Whether a certificate is due for renewal: after two thirds of its lifetime, which leaves a third to fix a failure.
 fn needs_renewal(certificate: &Blob, now: Timestamp) -> bool {
     let not_after =
         X509Certificate::from_der(&certificate.0).map_or(0, |(_, parsed)| not_after_secs(&parsed));
@@ -406,18 +410,18 @@ fn needs_renewal(certificate: &Blob, now: Timestamp) -> bool {
     remaining < ca::NODE_CERT_LIFETIME / 3
 }
 
-/// Time when the certificate expires, in seconds since 1970.
+/// The expiry time of a certificate, in seconds since the Unix epoch.
 fn not_after_secs(certificate: &X509Certificate<'_>) -> u64 {
     u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0)
 }
 
 impl NodeContext {
-    /// Whether callers have to be known here.
+    /// Whether this node requires callers to authenticate.
     fn is_secured(&self) -> bool {
         let fleet = self.fleet();
         match fleet.as_ref().and_then(|fleet| fleet.trust.as_ref()) {
             Some(trust) => !trust.is_open,
-            // It has not opened its store yet, or is about to write the first command.
+            // The node has not opened its store yet, or is about to write the cluster's first command.
             None => identity().is_some(),
         }
     }

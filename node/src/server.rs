@@ -1,4 +1,4 @@
-//! The gRPC port: for people who ask or change the fleet, for nodes that join it, and for its members.
+//! The gRPC server, which serves API clients, joining nodes, and the other members of the cluster.
 
 use std::time::Duration;
 
@@ -45,25 +45,26 @@ mod traffic;
 mod watches;
 
 const STREAMS_MAX: u32 = 64;
-/// How long a client may have vanished without a FIN before the server notices.
+/// Interval of HTTP/2 keepalive pings, which detect clients that disappeared without a FIN.
 const KEEPALIVE: Duration = Duration::from_secs(10);
-/// Largest size of a message to the service that strangers may call, in bytes. A secret of the fleet is the largest.
+/// Maximum size, in bytes, of a request to the service that unauthenticated clients may call. Its largest requests
+/// carry a secret.
 const UNAUTHENTICATED_BYTES_MAX: usize = 512 << 10;
-/// Largest size of a message that applies apps, in bytes: 10,000 apps do not fit into tonic's default of 4 MiB.
+/// Maximum size, in bytes, of a message that applies apps: 10,000 apps do not fit into tonic's default of 4 MiB.
 pub(crate) const APPLY_BYTES_MAX: usize = 64 << 20;
 
-/// The connections of a server, with TCP_NODELAY. The server's own setting does not apply to connections that it is
-/// given, and without it an answer, which is several frames, waits 40 ms for the peer's delayed acknowledgement.
+/// Accepts connections with TCP_NODELAY. tonic's own setting does not apply to a supplied listener, and without it a
+/// response of several frames waits 40 ms for the peer's delayed ACK.
 pub(crate) fn incoming(listener: TcpListener) -> TcpIncoming {
     TcpIncoming::from(listener).with_nodelay(Some(true))
 }
 
-/// What people and programs call, without the gate in front of it.
+/// Returns the client-facing gRPC services, without the authorization layer.
 pub(crate) fn api_routes(shared: &NodeContext) -> Routes {
     let fleet = FleetServer::new(fleet::Service { shared: shared.clone() })
         .max_decoding_message_size(APPLY_BYTES_MAX)
         .max_encoding_message_size(APPLY_BYTES_MAX);
-    // Strangers may speak to this one.
+    // Unauthenticated clients may call this service.
     let cluster = ClusterServer::new(cluster::Service { shared: shared.clone() })
         .max_decoding_message_size(UNAUTHENTICATED_BYTES_MAX);
     let certificates = CertificatesServer::new(certificates::Service { shared: shared.clone() });
@@ -71,7 +72,7 @@ pub(crate) fn api_routes(shared: &NodeContext) -> Routes {
     Routes::new(fleet).add_service(cluster).add_service(certificates).add_service(teams)
 }
 
-/// What there is to call, for programs that find out by themselves.
+/// Configures gRPC server reflection for the public services.
 fn reflection() -> Reflection<'static> {
     Reflection::configure()
         .register_encoded_file_descriptor_set(flotilla_api::DESCRIPTORS)
@@ -94,7 +95,7 @@ pub(crate) async fn serve(
     let services = api_routes(&shared)
         .add_service(peers)
         .add_service(HealthServer::new(health::Service { shared: shared.clone() }))
-        // Programs ask for one or the other.
+        // Clients use either version of the reflection protocol.
         .add_service(reflection().build_v1()?)
         .add_service(reflection().build_v1alpha()?);
     let authz = AuthzLayer { shared };
@@ -108,7 +109,8 @@ pub(crate) async fn serve(
     Ok(())
 }
 
-/// Does work that grows with the number of apps on a thread of its own. The control threads also carry heartbeats.
+/// Runs work that grows with the number of apps on the blocking pool, so that it does not delay heartbeats on the
+/// control threads.
 async fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {

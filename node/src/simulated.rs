@@ -1,7 +1,8 @@
-//! A member of the fleet that stands on whatever it is given, for the simulation in `chaos-tests`.
+//! A cluster member with injected storage, network and clock, for the simulation in `chaos-tests`.
 //!
-//! The coordinator, elections, the membership worker, the proposer and the agent's plan are those of every node. Raft comes
-//! with the storage and the network of the simulation, the wall clock is its own, and there is no proxy but `FakeProxy`.
+//! The rollout coordinator, elections, membership worker, proposer and the agent's planner are the production code.
+//! Raft uses the simulation's storage and network, each member has its own wall clock, and `FakeProxy` replaces the
+//! data plane.
 
 use std::sync::{
     Arc, Mutex, PoisonError,
@@ -42,7 +43,7 @@ use fake_proxy::FakeProxy;
 pub struct Member {
     replica: Arc<Replica>,
     proxy: Mutex<FakeProxy>,
-    /// The number of the last report.
+    /// Sequence number of the last report.
     sequence: AtomicU64,
     tasks: JoinSet<anyhow::Result<()>>,
     verdict: watch::Sender<Option<Verdict>>,
@@ -51,7 +52,7 @@ pub struct Member {
 /// Why a membership ends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// The store is set aside, and the node joins `cluster` under a new id.
+    /// The node sets its store aside and rejoins `cluster` under a new id.
     Rejoin {
         cluster: ClusterId,
         has_diverged: bool,
@@ -64,7 +65,7 @@ pub enum Verdict {
 #[derive(Clone)]
 pub struct Poller<R> {
     pub seeds: Vec<String>,
-    /// Calls the node at an address.
+    /// Sends a `Recall` request to the node at an address.
     pub recall: R,
 }
 
@@ -99,35 +100,35 @@ impl Verdict {
     }
 }
 
-/// What a member has of its store.
+/// The parts of a member's store that the simulation provides.
 pub struct Store {
     pub fleet: watch::Receiver<Arc<Fleet>>,
     pub log_end: LogEnd,
-    /// How far it remembers the other members to have been.
+    /// The persisted high-water marks of the other members.
     pub progress: Vec<Reached>,
 }
 
-/// What a member tells its leader.
+/// A report from a member to the leader.
 pub struct NodeReport(Report);
 
-/// The settings of a node of that name, in that zone.
+/// Builds the configuration of a node with the given name and zone.
 fn config(name: &str, zone: &str) -> Config {
     let text = format!(
         "name = \"{name}\"\nregion = \"sim\"\nzone = \"{zone}\"\ndata_dir = \"/nowhere\"\n\
          [cluster]\nlisten = \"127.0.0.1:7400\"\nadvertise = \"{name}:7400\"\nlost_after = \"30s\"\n\
          [traffic]\naddress = \"127.0.0.1\"\n"
     );
-    let file: ConfigFile = toml::from_str(&text).expect("these settings are right");
-    file.resolve().expect("these settings are right")
+    let file: ConfigFile = toml::from_str(&text).expect("the generated config is valid");
+    file.resolve().expect("the generated config is valid")
 }
 
-/// What such a node says of itself when it asks to be admitted.
+/// The member record that a node with the given name and zone sends when it joins.
 pub fn profile(name: &str, zone: &str) -> flotilla_raft_store::Member {
     config(name, zone).member()
 }
 
 impl Member {
-    /// A member that takes no part in Raft until [`Self::run`]. `wall` is its clock, which may jump.
+    /// Creates a member that does not take part in Raft until [`Self::run`]. `wall` is its wall clock, which may jump.
     pub fn new(
         identity: Identity,
         zone: &str,
@@ -160,7 +161,7 @@ impl Member {
         Self { replica, proxy: Mutex::default(), sequence: AtomicU64::new(0), tasks, verdict }
     }
 
-    /// The check of a node that has opened its store.
+    /// Runs the consistency check that a node performs after opening its store.
     pub async fn check_at_start<F, R>(&self, poller: &Poller<R>) -> Option<Verdict>
     where
         F: Future<Output = Option<RecallReply>> + Send,
@@ -169,7 +170,7 @@ impl Member {
         Verdict::of(consistency::check_at_start(&self.replica, poller).await)
     }
 
-    /// Starts the tasks of a member. `canvass` asks another one whether it would vote for a log with that end.
+    /// Starts the member's tasks. `pre_vote` sends a pre-vote request with the given last log id to a peer.
     pub fn run<C, F, R>(
         &mut self,
         pre_vote: impl Fn(NodeId, Option<LogId>) -> C + Send + Sync + 'static,
@@ -189,7 +190,7 @@ impl Member {
         });
     }
 
-    /// What the regular checks have decided, if they have ended the membership.
+    /// The result of the periodic consistency checks, if they have ended the membership.
     pub fn verdict(&self) -> Option<Verdict> {
         self.verdict.borrow().clone()
     }
@@ -202,7 +203,7 @@ impl Member {
         &self.replica.identity
     }
 
-    /// The change that admits a node here.
+    /// Builds the change that admits a node to this member's cluster.
     pub fn admit(&self, member: flotilla_raft_store::Member, rejoining: Option<Rejoining>) -> Change {
         security::insecure_admission(&self.fleet(), member, rejoining)
     }
@@ -215,17 +216,17 @@ impl Member {
         self.replica.me()
     }
 
-    /// The term that it leads.
+    /// The current term, if this member is the leader.
     pub fn leader_term(&self) -> Option<u64> {
         self.replica.leader_term()
     }
 
-    /// `None`: nobody knows whether it happened.
+    /// Proposes a change. Returns `None` if the outcome is unknown.
     pub async fn propose(&self, request: RequestId, change: Change) -> Option<ApplyResult> {
         self.replica.propose(Some(request), change).await.ok()
     }
 
-    /// The change that `app apply` makes of a spec here.
+    /// Builds the change that `app apply` would propose for a spec on this member.
     pub fn place(&self, spec: AppSpec) -> Change {
         let fleet = self.fleet();
         let is_assigned = |node: &NodeId| fleet.assignments_of(*node, &spec.name).next().is_some();
@@ -235,8 +236,9 @@ impl Member {
         Change::ApplyApps { apps: vec![ApplyApp { spec, if_version: None, placed }] }
     }
 
-    /// Does what the applied fleet asks of this node, and says to whom it tells it. `pins`: sessions that stay
-    /// on what drains. `requests`: of clients, since the last time.
+    /// Reconciles the fake proxy with the applied state, and returns the leader's id and the report to send to it.
+    /// `pins` sets how many sessions stay on a draining generation; `requests` is the number of client requests since
+    /// the last call.
     pub fn reconcile(&self, pins: u64, requests: u64) -> Option<(NodeId, NodeReport)> {
         let fleet = self.fleet();
         let mut proxy = self.proxy.lock().unwrap_or_else(PoisonError::into_inner);
@@ -260,44 +262,45 @@ impl Member {
         Some((self.replica.leader().filter(|_| !self.replica.consistency.is_stale())?, NodeReport(report)))
     }
 
-    /// Returns what the sender shall remember of the voters; `None` unless this member leads a quorum.
+    /// Handles a report. Returns the voters' high-water marks for the sender to store; `None` unless this member is the
+    /// leader and has a quorum.
     pub fn handle_report(&self, from: NodeId, report: NodeReport) -> Option<Vec<Reached>> {
         self.replica.reports.insert(from, report.0, Instant::now());
         (self.leader_term().is_some() && self.replica.has_quorum()).then(|| self.replica.share_progress())
     }
 
-    /// The leader has answered a report.
+    /// Handles the leader's response to a report.
     pub fn handle_report_ack(&self, progress: Vec<Reached>) {
         self.replica.record_report_ack();
         self.replica.progress.merge(progress);
     }
 
-    /// How far it has seen the log of a node.
+    /// The highest committed index that this member knows `node` to have stored.
     pub fn progress_of(&self, node: NodeId) -> u64 {
         self.replica.progress_of(node)
     }
 
-    /// What it would write to its disk about the progress of the others.
+    /// The high-water marks of the other members, as this member would persist them.
     pub fn progress(&self) -> Vec<Reached> {
         self.replica.progress.all()
     }
 
-    /// Whether clients of the app are served here.
+    /// Whether this member serves the app and its targets are healthy.
     pub fn serves(&self, app: &AppName) -> bool {
         let proxy = self.proxy.lock().unwrap_or_else(PoisonError::into_inner);
         proxy.targets_healthy && proxy.serving_generation(app).is_some()
     }
 
-    /// Whether its targets pass their checks, and whether it can have the ports that it is asked to bind.
+    /// Injects faults: sets whether the targets pass their health checks, and whether binding ports fails.
     pub fn set_faults(&self, targets_healthy: bool, bind_fails: bool) {
         let mut proxy = self.proxy.lock().unwrap_or_else(PoisonError::into_inner);
         (proxy.targets_healthy, proxy.bind_fails) = (targets_healthy, bind_fails);
     }
 }
 
-/// What other members say to it, as `server::peers` takes it.
+/// Handlers for the RPCs of other members, equivalent to those in `server::peers`.
 impl Member {
-    /// `None`: the request was refused, or Raft has stopped.
+    /// Handles AppendEntries. Returns `None` if the request was rejected or Raft has stopped.
     pub async fn append_entries(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
@@ -321,7 +324,8 @@ impl Member {
         self.replica.handle_recall(request).await
     }
 
-    /// `None`: it has left, and is told so.
+    /// Handles RequestVote. Returns `None` if the candidate has left the cluster; a real node responds with an error
+    /// that says so.
     pub async fn vote(
         &self,
         candidate: NodeId,
@@ -344,7 +348,7 @@ impl Member {
     }
 }
 
-/// What is not yet as it should be once all trouble is over, as the first of them has applied the fleet.
+/// Describes what has not converged yet after all faults have ended, based on the applied state of the first member.
 pub fn convergence_error(members: &[Arc<Member>]) -> Option<String> {
     let fleet = members.first()?.fleet();
     let proxies: Vec<_> = members

@@ -1,7 +1,8 @@
-//! Listening sockets of the node itself: its ports for peers and people, and those that balancers ask at.
+//! The node's own listening sockets: the cluster and admin ports, and the ports that external load balancers connect to.
 //!
-//! These sockets belong to the process, and a process that replaces it gets all of them: a client that connects in
-//! between waits in the backlog of a socket that is never closed. The sockets of apps belong to the data plane.
+//! These sockets belong to the process, and the new process inherits all of them in a hot restart. They are never
+//! closed, so a client that connects during the handoff waits in the backlog. The sockets of apps belong to the data
+//! plane.
 
 use std::{
     collections::BTreeMap,
@@ -13,12 +14,12 @@ use std::{
 
 use tokio::net::TcpListener;
 
-/// Listening sockets, by the addresses that were asked for.
+/// Listening sockets, keyed by the address passed to `listen`.
 #[derive(Default)]
 struct Sockets {
     /// Duplicates of the sockets in use.
     open: BTreeMap<SocketAddr, OwnedFd>,
-    /// Sockets of the process before this one, on which nobody accepts yet.
+    /// Sockets inherited from the previous process that no listener has claimed yet.
     inherited: BTreeMap<SocketAddr, OwnedFd>,
 }
 
@@ -28,7 +29,8 @@ fn sockets() -> MutexGuard<'static, Sockets> {
     SOCKETS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// An open port that would be passed on. It closes when both this value and its listener are dropped.
+/// Keeps a listening socket registered for a hot restart. The port closes when both this guard and the listener are
+/// dropped.
 pub(crate) struct SocketGuard(SocketAddr);
 
 impl SocketGuard {
@@ -60,18 +62,18 @@ pub(crate) async fn listen(address: SocketAddr) -> io::Result<(TcpListener, Sock
     Ok((listener, SocketGuard(address)))
 }
 
-/// Duplicates of all open sockets, for the process that takes over.
+/// Duplicates all open sockets for the new process of a hot restart.
 pub(crate) fn duplicate_all() -> io::Result<Vec<(SocketAddr, OwnedFd)>> {
     let sockets = sockets();
     sockets.open.iter().map(|(address, socket)| Ok((*address, socket.try_clone()?))).collect()
 }
 
-/// Keeps sockets for the parts of the node that will listen at these addresses.
+/// Stores inherited sockets until `listen` is called for their addresses.
 pub(crate) fn inherit(from: Vec<(SocketAddr, OwnedFd)>) {
     sockets().inherited = from.into_iter().collect();
 }
 
-/// Closes the inherited sockets that nobody has asked for.
+/// Closes the inherited sockets that no listener has claimed.
 pub(crate) fn close_inherited() {
     let unclaimed = std::mem::take(&mut sockets().inherited);
     drop(unclaimed);

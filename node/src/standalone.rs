@@ -1,5 +1,5 @@
-//! The data plane alone: one process, no cluster, apps from a file. Used to measure it, to test it from outside, and
-//! to run a single proxy.
+//! Runs the data plane without a cluster: one process, with apps from a file. Used for benchmarks, for black-box tests,
+//! and to run a single proxy.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,10 +19,10 @@ use crate::{
     wasm_modules::FilterModules,
 };
 
-/// How long a change waits for the first check of its targets. A target without an answer delays the others no
-/// longer.
+/// How long a change waits for the first health check of its targets, so that an unresponsive target cannot delay the
+/// others for longer.
 const INITIAL_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often the targets are looked at during that wait.
+/// How often the target status is polled while a change waits for the first health checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A proxy without a cluster, and the apps that it serves.
@@ -46,15 +46,15 @@ pub struct Applied {
 pub enum ApplyError {
     #[error("app `{app}`: {source}")]
     Prepare { app: AppName, source: PrepareError },
-    #[error("app `{app}` listens on port 0: without a cluster nobody chooses a port")]
+    #[error("app `{app}` listens on port 0, but ports are allocated only in a cluster")]
     NoPort { app: AppName },
-    #[error("app `{app}` has a filter whose module is not here: name its file instead of {module}")]
+    #[error("app `{app}` has a filter whose module is not loaded: specify its file instead of {module}")]
     NoModule { app: AppName, module: ModuleDigest },
 }
 
 impl Standalone {
-    /// Starts a proxy that serves nothing yet. `certificates` and `logs` are the directories of the
-    /// certificates and access logs that specs name. The process's limit of open files is raised as far as it may be.
+    /// Starts a proxy without apps. `certificates` and `logs` are the directories of the certificates and access logs
+    /// that specs refer to. Raises the process's open file limit to the hard limit.
     pub fn start(config: ProxyConfig, certificates: PathBuf, logs: PathBuf) -> anyhow::Result<Self> {
         fd_limit::raise_nofile();
         let proxy = Proxy::start_with(
@@ -63,7 +63,7 @@ impl Standalone {
         )?;
         // `check_shared_ports` compares the settings that the apps end up with.
         proxy.allow_mixed_port_settings();
-        // There is no fleet that could have any.
+        // Without a cluster there are no stored secrets.
         let secrets = certificates.clone();
         let settings = NodeSettings {
             traffic_address: None,
@@ -82,18 +82,18 @@ impl Standalone {
         })
     }
 
-    /// Brings the modules of filters for the next [`Self::apply`], in place of those that were brought before.
+    /// Sets the Wasm filter modules for the next [`Self::apply`], replacing the previous ones.
     pub fn set_modules(&mut self, modules: Modules) {
         let read = |(digest, module)| (digest, FilterModule::new(Bytes::from_owner::<Arc<[u8]>>(module)));
         self.modules = modules.into_iter().map(read).collect();
     }
 
-    /// Serves exactly `apps` from now on. All of them are prepared before the first one shifts, so a port that cannot
-    /// be had changes nothing. Apps that did not change are left alone.
+    /// Serves exactly `apps` from now on. All are prepared before any traffic shifts, so nothing changes if a port
+    /// cannot be bound. Unchanged apps are left alone.
     ///
-    /// A host may move from one app to another: the app that gives it up is prepared before the one that takes it,
-    /// and serves behind it, so that the host always has an app. Two apps that exchange hosts need two calls. The apps
-    /// of a shared port may change its settings together.
+    /// A host may move from one app to another: the old owner is prepared before the new one and activated after it, so
+    /// that the host is always served. Swapping hosts between two apps takes two calls. The apps of a shared port may
+    /// change its settings together.
     pub async fn apply(&mut self, apps: Vec<AppSpec>) -> Result<Applied, ApplyError> {
         check_shared_ports(&apps)?;
         let changed: Vec<AppSpec> = apps
@@ -104,10 +104,10 @@ impl Standalone {
         let removed = self.serving.keys().filter(|name| !apps.iter().any(|app| app.name == **name)).cloned();
         let mut applied = Applied { changed: Vec::new(), removed: removed.collect() };
         let prepared = self.prepare_all(changed, &applied.removed).await?;
-        // An app whose targets are not known yet could only answer with 503.
+        // An app whose targets have not been checked yet could only respond with 503.
         let _timed_out =
             tokio::time::timeout(INITIAL_CHECK_TIMEOUT, self.wait_for_initial_checks(&prepared)).await;
-        // A new port accepts once all of its apps serve.
+        // A new port starts accepting once all of its apps serve.
         let ports = prepared.iter().flat_map(|(_, _, app)| &app.listen).map(|listen| listen.port);
         self.proxy.defer_listening(ports.collect());
         for (name, generation, app) in prepared.into_iter().rev() {
@@ -127,7 +127,7 @@ impl Standalone {
         Ok(applied)
     }
 
-    /// Stops the proxy. Sessions may finish, for no longer than `drain`.
+    /// Stops the proxy. Open sessions get up to `drain` to finish.
     pub async fn stop(self, drain: Duration) {
         self.proxy.shutdown(drain).await;
     }
@@ -148,8 +148,8 @@ impl Standalone {
         }
     }
 
-    /// Prepares all apps or none, those that give something up before those that take it. Apps that are `gone` give
-    /// up whatever another app wants.
+    /// Prepares all apps or none. Apps that release a host or port are prepared before those that take it. The
+    /// `removed` apps are drained if another app needs their hosts or ports.
     async fn prepare_all(
         &mut self,
         apps: Vec<AppSpec>,
@@ -177,7 +177,7 @@ impl Standalone {
                     removed_are_drained = true;
                     for name in removed {
                         let (generation, _) = self.serving[name];
-                        self.proxy.drain(name.as_str(), generation.0).expect("it serves");
+                        self.proxy.drain(name.as_str(), generation.0).expect("the generation is serving");
                     }
                 }
                 Some(err) => break err,
@@ -189,7 +189,7 @@ impl Standalone {
         }
         for name in removed {
             let (generation, _) = self.serving[name];
-            self.proxy.serve(name.as_str(), generation.0).expect("it has served until now");
+            self.proxy.serve(name.as_str(), generation.0).expect("the generation was serving before");
         }
         Err(error)
     }
@@ -211,7 +211,7 @@ impl Standalone {
     }
 
     fn remove_generation(&self, name: &AppName, generation: GenerationId, cut_after: Option<Duration>) {
-        // A generation that could not be prepared is missing here, which is what is wanted.
+        // A generation that failed to prepare is already absent, so the error is ignored.
         let _absent = self.proxy.remove(name.as_str(), generation.0, cut_after);
     }
 }
@@ -235,7 +235,7 @@ fn check_shared_ports(apps: &[AppSpec]) -> Result<(), ApplyError> {
     Ok(())
 }
 
-/// Whether it is known if the target can be used.
+/// Whether the target has been resolved and all its endpoints have a health status.
 fn has_check_result(target: &TargetStatus) -> bool {
     let mut endpoints = target.endpoints.iter();
     target.resolution != Resolution::Pending && endpoints.all(|endpoint| endpoint.available.is_some())

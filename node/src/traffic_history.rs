@@ -1,5 +1,5 @@
-//! Counts what each app had to do on this node, step by step for the last minutes, so that whoever begins to look sees where
-//! things come from.
+//! Records each app's traffic on this node in 5-second steps for the last few minutes, so that a client that starts
+//! watching sees the recent history.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -16,29 +16,29 @@ use tokio::time::sleep;
 use crate::{clock, node::NodeContext};
 
 pub(crate) const STEP_MS: u32 = 5_000;
-/// Steps that are kept: five minutes.
+/// Number of steps to keep: five minutes.
 const STEPS_MAX: usize = 60;
-/// Apps that are kept of each step, the busiest ones.
+/// Maximum number of apps recorded per step. The busiest ones are kept.
 const APPS_MAX: usize = 1_000;
 pub(crate) const BUCKETS: usize = LATENCY_BUCKETS.len() + 1;
 
-/// What one app had to do in one step.
+/// The traffic of one app in one step.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StepStats {
     pub(crate) requests: u64,
     pub(crate) errors: u64,
-    /// Number of requests by duration.
+    /// Latency histogram: the number of requests in each bucket.
     pub(crate) latency: [u64; BUCKETS],
 }
 
-/// Steps by their numbers, counted since 1970.
+/// Traffic per app by step number. Steps are numbered from the Unix epoch.
 pub(crate) type Steps = BTreeMap<u64, BTreeMap<AppName, StepStats>>;
 
 #[derive(Default)]
 pub(crate) struct TrafficHistory(Mutex<VecDeque<(u64, BTreeMap<AppName, StepStats>)>>);
 
 impl TrafficHistory {
-    /// The steps after this one, for the node that asks all.
+    /// Returns the steps after step number `after`, for the node that aggregates the traffic of all nodes.
     pub(crate) fn steps_after(&self, after: u64) -> TrafficReply {
         let history = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let steps: Steps = history.iter().filter(|(step, _)| *step > after).cloned().collect();
@@ -55,13 +55,13 @@ impl TrafficHistory {
     }
 }
 
-/// The number of the step that has not ended, and how long it still takes. PURE.
+/// The number of the current step, and the time until it ends. PURE.
 pub(crate) fn current_step(now_ms: u64) -> (u64, Duration) {
     let length = u64::from(STEP_MS);
     (now_ms / length, Duration::from_millis(length - now_ms % length))
 }
 
-/// Counts until the node ends.
+/// Records one step after another until the node stops.
 pub(crate) async fn run(shared: NodeContext) -> anyhow::Result<()> {
     let mut before = read_stats(&shared);
     loop {
@@ -86,12 +86,12 @@ fn read_stats(shared: &NodeContext) -> StatsByGeneration {
     generations.filter_map(stats).collect()
 }
 
-/// What was done between two looks at the totals. PURE.
+/// The traffic of each app between two samples of the counters. PURE.
 fn delta(before: &StatsByGeneration, now: &StatsByGeneration) -> BTreeMap<AppName, StepStats> {
     let mut apps: BTreeMap<AppName, StepStats> = BTreeMap::new();
     let zero = GenerationStats::default();
     for (key, stats) in now {
-        // A generation that was prepared anew counts from 0.
+        // The counters of a generation restart at 0 when it is prepared again.
         let previous =
             before.get(key).filter(|previous| previous.requests <= stats.requests).unwrap_or(&zero);
         if previous.requests == stats.requests {
@@ -114,7 +114,8 @@ fn delta(before: &StatsByGeneration, now: &StatsByGeneration) -> BTreeMap<AppNam
     apps
 }
 
-/// `raw`: with the buckets, so that the traffic of several nodes can be added up. PURE.
+/// Converts steps to protobuf. With `raw`, includes the latency buckets instead of the p99, so that the traffic of
+/// several nodes can be summed. PURE.
 pub(crate) fn steps_to_pb(steps: &Steps, raw: bool) -> Vec<AppTraffic> {
     let mut apps: BTreeMap<&AppName, AppTraffic> = BTreeMap::new();
     for (&step, counts) in steps {
@@ -132,7 +133,7 @@ pub(crate) fn steps_to_pb(steps: &Steps, raw: bool) -> Vec<AppTraffic> {
     apps.into_iter().map(|(app, traffic)| AppTraffic { app: app.to_string(), ..traffic }).collect()
 }
 
-/// Adds what another node tells. What makes no sense is left out. PURE.
+/// Adds the traffic that a node has reported to `steps`. Malformed entries are skipped. PURE.
 pub(crate) fn merge(steps: &mut Steps, traffic: &[AppTraffic]) {
     for traffic in traffic {
         let Ok(app) = AppName::parse(&traffic.app) else { continue };
@@ -150,7 +151,7 @@ pub(crate) fn merge(steps: &mut Steps, traffic: &[AppTraffic]) {
     }
 }
 
-/// The time within which 99 % of the requests ended, as exactly as the buckets say. PURE.
+/// Estimates the 99th percentile latency from the histogram, in microseconds. PURE.
 fn p99_us(latency: &[u64; BUCKETS]) -> u64 {
     let total: u64 = latency.iter().sum();
     if total == 0 {
@@ -161,7 +162,7 @@ fn p99_us(latency: &[u64; BUCKETS]) -> u64 {
     let bounds = LATENCY_BUCKETS.iter().map(|bound| Duration::from_secs_f64(*bound).as_micros());
     for (upper, count) in bounds.zip(latency) {
         if cumulative + u128::from(*count) >= rank {
-            // As if the requests of a bucket were evenly spread over it.
+            // Interpolate linearly within the bucket.
             let within = lower + (upper - lower) * (rank - cumulative) / u128::from(*count).max(1);
             return u64::try_from(within).unwrap_or(u64::MAX);
         }
@@ -189,7 +190,7 @@ mod tests {
         let key = |generation| (app("web"), GenerationId(generation));
         let before =
             StatsByGeneration::from([(key(1), generation_stats(100, 1)), (key(2), generation_stats(50, 0))]);
-        // The second began anew, and the third is new.
+        // The second generation's counters were reset, and the third generation is new.
         let now = StatsByGeneration::from([
             (key(1), generation_stats(110, 3)),
             (key(2), generation_stats(4, 0)),
@@ -215,7 +216,7 @@ mod tests {
         let mut sum = Steps::new();
         merge(&mut sum, &reply.apps);
         merge(&mut sum, &reply.apps);
-        // One that has lost its buckets.
+        // An entry without latency buckets is skipped.
         merge(&mut sum, &[AppTraffic { latency: Vec::new(), ..reply.apps[0].clone() }]);
         let reply = steps_to_pb(&sum, false);
         assert_eq!((reply[0].requests.as_slice(), reply[0].errors.as_slice()), (&[20, 20][..], &[2, 2][..]));

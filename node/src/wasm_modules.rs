@@ -1,5 +1,5 @@
-//! Modules of filters on their way through the fleet: packed in its state, unpacked for the proxy, and let go by the leader
-//! when nobody needs them.
+//! The WebAssembly modules of filters: compressed in the replicated state, decompressed for the proxy, and
+//! garbage-collected by the leader when unused.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -13,42 +13,41 @@ use tracing::{info, warn};
 
 use crate::replica::Replica;
 
-/// Level of zstd. Higher ones take many times as long and save little of a module.
+/// The zstd compression level. Higher levels take many times as long and save little on a module.
 const ZSTD_LEVEL: i32 = 3;
-/// How often the leader looks for modules that nobody needs.
+/// How often the leader removes unused modules.
 const GC_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The code of filters as the proxy takes it.
+/// Decompressed filter modules by digest, as the proxy takes them.
 pub(crate) type FilterModules = BTreeMap<ModuleDigest, FilterModule>;
 
 pub(crate) fn compress(code: &[u8]) -> anyhow::Result<ModulePart> {
-    let packed = zstd::bulk::compress(code, ZSTD_LEVEL).context("pack a part of a module")?;
+    let packed = zstd::bulk::compress(code, ZSTD_LEVEL).context("failed to compress a module chunk")?;
     Ok(ModulePart { size: code.len() as u64, packed: packed.into() })
 }
 
-/// The code of a module. The error says why it is not what its digest says. PURE, and takes a tenth of a second for the
-/// largest.
+/// Decompresses a module and verifies its digest. PURE; takes a tenth of a second for the largest module.
 pub(crate) fn decompress(digest: ModuleDigest, module: &Module) -> Result<Bytes, String> {
     let mut code = Vec::with_capacity(usize::try_from(module.size).unwrap_or_default());
     for part in &module.parts {
         let size = usize::try_from(part.size).unwrap_or_default();
         let decompressed = zstd::bulk::decompress(&part.packed, size);
-        code.extend(decompressed.map_err(|err| format!("module {digest} cannot be unpacked: {err}"))?);
+        code.extend(decompressed.map_err(|err| format!("failed to decompress module {digest}: {err}"))?);
     }
     match <[u8; 32]>::from(Sha256::digest(&code)) == digest.0 {
         true => Ok(code.into()),
-        false => Err(format!("what was brought as module {digest} is something else: its digest differs")),
+        false => Err(format!("digest mismatch for uploaded module {digest}")),
     }
 }
 
-/// The code that an agent has unpacked. Generations that have the same module share it.
+/// An agent's cache of decompressed modules. Generations that use the same module share it.
 #[derive(Default)]
 pub(crate) struct ModuleCache(FilterModules);
 
 impl ModuleCache {
-    /// The code for the filters of a spec; the error says what is missing.
+    /// Returns the modules for the filters of a spec. Fails if one is missing or corrupt.
     pub(crate) async fn load(&mut self, fleet: &Fleet, spec: &AppSpec) -> Result<FilterModules, String> {
-        // What no generation has any more.
+        // Evict the modules that no generation uses any more.
         self.0.retain(|_, module| !module.is_unique());
         let mut modules = FilterModules::new();
         for filter in &spec.filter {
@@ -72,7 +71,7 @@ impl ModuleCache {
     }
 }
 
-/// Lets modules go that no app has and nobody is about to apply. Every node runs this; it acts while the node leads.
+/// Removes modules that no app uses and no pending apply needs. Runs on every node, but acts only on the leader.
 pub(crate) async fn run(replica: Arc<Replica>) -> anyhow::Result<()> {
     let mut ticker = tokio::time::interval(GC_INTERVAL);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -83,10 +82,10 @@ pub(crate) async fn run(replica: Arc<Replica>) -> anyhow::Result<()> {
         }
         for (module, change) in replica.fleet().expired_modules(replica.now()) {
             match replica.propose(None, Change::Module { module, change }).await {
-                Ok(Ok(_)) => info!(%module, "module forgotten: no app has it"),
-                // Somebody has just asked for it.
+                Ok(Ok(_)) => info!(%module, "removed unused module"),
+                // The module has just been requested again.
                 Ok(Err(_)) => {}
-                Err(error) => warn!(%module, %error, "a module that no app has stays for now"),
+                Err(error) => warn!(%module, %error, "failed to remove unused module"),
             }
         }
     }
@@ -114,9 +113,9 @@ mod tests {
         let digest = ModuleDigest::of(&code);
         assert_eq!(decompress(digest, &module).unwrap(), code);
         let last = module.parts.pop_back().unwrap();
-        assert!(decompress(digest, &module).unwrap_err().contains("its digest differs"));
+        assert!(decompress(digest, &module).unwrap_err().contains("digest mismatch"));
         let truncated = ModulePart { size: last.size, packed: last.packed.slice(..last.packed.len() / 2) };
         module.parts.push_back(Arc::new(truncated));
-        assert!(decompress(digest, &module).unwrap_err().contains("cannot be unpacked"));
+        assert!(decompress(digest, &module).unwrap_err().contains("failed to decompress"));
     }
 }

@@ -1,9 +1,9 @@
-//! What a change of one app costs a replica, by how many apps there are beside it: the entry is applied
-//! while readers hold the fleet before it, and published.
+//! Measures the cost of changing one app on a replica, by total number of apps. The entry is applied and published
+//! while readers still hold the previous fleet.
 //!
 //! `cargo bench -p flotilla-raft-store --bench fleet`.
 #![allow(clippy::print_stdout, reason = "a benchmark prints")]
-#![allow(clippy::unwrap_used, reason = "a benchmark that fails stops")]
+#![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 #![allow(clippy::disallowed_methods, reason = "it measures real time")]
 
 use std::{sync::Arc, time::Instant};
@@ -14,7 +14,7 @@ use flotilla_raft_store::{
 };
 use flotilla_spec::{AppName, AppSpec};
 
-/// Apps of one entry while the fleet is filled.
+/// Apps per log entry while the fleet is being populated.
 const BATCH: usize = 250;
 const CHANGES: u16 = 500;
 
@@ -51,14 +51,14 @@ impl Log {
         log
     }
 
-    /// As the state machine does it: whoever reads the fleet before keeps it.
+    /// Applies a change copy-on-write, like the state machine, so that readers keep the previous fleet.
     fn apply(&mut self, change: Change) {
         self.index += 1;
         let command = Command { request: None, time: Timestamp(self.index), change };
         Arc::make_mut(&mut self.fleet).apply(self.index, &command).unwrap();
     }
 
-    /// A whole rollout, without the nodes.
+    /// Applies the log entries of a complete rollout, without running nodes.
     fn roll_out(&mut self, specs: Vec<AppSpec>) {
         let names: Vec<AppName> = specs.iter().map(|spec| spec.name.clone()).collect();
         let placed: Vec<NodeId> = self.fleet.members.keys().copied().collect();

@@ -1,8 +1,8 @@
-//! What a durable write costs: the log alone, and many writers through Raft with and without the proposer.
+//! Measures the cost of a durable write: the log alone, and concurrent writers through Raft with and without the proposer.
 //!
-//! `cargo bench -p flotilla-raft-store`. The numbers are those of the disk below the temporary directory.
+//! `cargo bench -p flotilla-raft-store`. The results depend on the disk that holds the temporary directory.
 #![allow(clippy::print_stdout, reason = "a benchmark prints")]
-#![allow(clippy::unwrap_used, reason = "a benchmark that fails stops")]
+#![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 #![allow(clippy::disallowed_methods, reason = "it measures real time")]
 
 use std::{
@@ -52,14 +52,14 @@ fn main() {
             print_row(&format!("{writers} writers, one entry each"), single, &syncs);
             let (grouped, syncs) = raft(writers, true).await;
             print_row(&format!("{writers} writers, grouped"), grouped, &syncs);
-            #[allow(clippy::cast_precision_loss, reason = "a ratio for people")]
+            #[allow(clippy::cast_precision_loss, reason = "the ratio is only printed")]
             let ratio = grouped as f64 / single as f64;
             println!("{:<34}{ratio:>11.1}x", "");
         }
     });
 }
 
-/// Percentiles are those of the sync alone.
+/// Prints one result row. The percentiles cover only the fsync.
 fn print_row(label: &str, writes: u64, syncs: &Syncs) {
     let mut syncs = syncs.lock().unwrap().clone();
     syncs.sort();
@@ -113,13 +113,13 @@ fn command(app: u64) -> Command {
     }
 }
 
-/// Writes answered in `RUN_TIME`.
+/// Returns the number of writes completed within `RUN_TIME`, and the fsync durations.
 async fn raft(writers: u64, grouped: bool) -> (u64, Syncs) {
     let (opened, syncs, _dir) = open().await;
     let config = Arc::new(recommended_config(Timings::faster(5)));
     let raft = Raft::new(NodeId(1), config, NoNetwork, opened.log, opened.state_machine).await.unwrap();
     raft.initialize(BTreeSet::from([NodeId(1)])).await.unwrap();
-    raft.wait(None).state(openraft::ServerState::Leader, "leads").await.unwrap();
+    raft.wait(None).state(openraft::ServerState::Leader, "become leader").await.unwrap();
     syncs.lock().unwrap().clear();
 
     let (proposer, task) = Proposer::new(raft.clone(), ProposeOptions::default());
@@ -149,7 +149,7 @@ async fn raft(writers: u64, grouped: bool) -> (u64, Syncs) {
     (written, syncs)
 }
 
-/// The network of a cluster of one.
+/// The network of a single-node cluster.
 #[derive(Clone, Copy)]
 struct NoNetwork;
 

@@ -1,14 +1,12 @@
-//! The bytes of the log and of snapshots: protobuf behind one byte that says which format it is.
+//! Encoding of the Raft log and of snapshots: a format version byte followed by protobuf.
 //!
-//! Field numbers are never reused. An app spec travels as its canonical JSON document and not as
-//! protobuf: the file a user writes, the API, the log and a snapshot then share one type, and a new
-//! field of a spec is written down once instead of four times. The price is that a spec's defaults
-//! are part of the format, because the canonical form leaves them out.
+//! Field numbers are never reused. An app spec is encoded as its canonical JSON document instead of protobuf, so spec
+//! files, the API, the log and snapshots share one type, and a new spec field is defined once instead of four times.
+//! The cost is that a spec's defaults are part of the format, because the canonical form omits them.
 //!
-//! A node must not guess. A command, an enum value or a spec field that this binary does not know was
-//! written by a newer one, and skipping it would make this replica differ from the others: that is
-//! `DecodeError::Newer`, and the node stops. protobuf itself skips unknown *fields*, so a field that
-//! changes what a message means needs a new `FORMAT`.
+//! Decoding is strict. An unknown command, enum value or spec field was written by a newer version, and skipping it
+//! would make this replica diverge from the others, so decoding fails with `DecodeError::Newer` and the node stops.
+//! protobuf itself skips unknown *fields*, so a field that changes the meaning of a message needs a new `FORMAT`.
 
 use std::sync::Arc;
 
@@ -25,7 +23,7 @@ pub mod raft;
 mod reply;
 mod restore;
 
-/// First byte of every encoded message.
+/// Format version, the first byte of every encoded message.
 const FORMAT: u8 = 1;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -44,7 +42,7 @@ pub fn decode_batch(bytes: &[u8]) -> Result<Batch, DecodeError> {
     decode_message::<command::wire::Batch>(bytes)?.try_into()
 }
 
-/// Encodes the answers to the commands of a batch, one each, in its order.
+/// Encodes the results of a batch: one per command, in command order.
 pub fn encode_results(results: &[ApplyResult]) -> Vec<u8> {
     let results = results.iter().map(reply::wire::Answer::from).collect();
     encode_message(&reply::wire::Answers { answers: results })
@@ -66,7 +64,7 @@ pub fn decode_fleet(bytes: &[u8]) -> Result<Fleet, DecodeError> {
     decode_message::<fleet::wire::Fleet>(bytes)?.try_into()
 }
 
-/// Encodes the parts of a module alone.
+/// Encodes the chunks of a WebAssembly module as a standalone message.
 pub(crate) fn encode_module_parts(parts: &Vector<Arc<ModulePart>>) -> Vec<u8> {
     let parts = parts.iter().map(|part| command::write_part(part)).collect();
     encode_message(&command::wire::ModuleParts { parts })
@@ -86,15 +84,15 @@ impl From<prost::DecodeError> for DecodeError {
 fn encode_message(message: &impl Message) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(1 + message.encoded_len());
     bytes.push(FORMAT);
-    message.encode(&mut bytes).expect("a Vec grows");
+    message.encode(&mut bytes).expect("encoding into a Vec cannot fail");
     bytes
 }
 
 fn decode_message<M: Message + Default>(bytes: &[u8]) -> Result<M, DecodeError> {
     match bytes {
         [FORMAT, message @ ..] => Ok(M::decode(message)?),
-        [] => Err(corrupt("there are no bytes")),
-        [format, ..] => Err(newer_version(&format!("format {format}"))),
+        [] => Err(corrupt("empty input")),
+        [format, ..] => Err(newer_version(&format!("unknown format {format}"))),
     }
 }
 
@@ -106,14 +104,14 @@ fn corrupt(reason: &str) -> DecodeError {
     DecodeError::Corrupt { why: reason.to_owned() }
 }
 
-/// Unwraps a part that every writer of this format sets. protobuf leaves a `oneof` empty when its case is not known,
-/// so an absent part was written by a newer version.
+/// Unwraps a field that every writer of this format sets. protobuf decodes an unknown `oneof` case as absent, so a
+/// missing value is reported as `DecodeError::Newer`.
 fn required<T>(field: Option<T>, what: &str) -> Result<T, DecodeError> {
     field.ok_or_else(|| newer_version(what))
 }
 
 fn read_port(number: u32) -> Result<u16, DecodeError> {
-    u16::try_from(number).map_err(|_| corrupt("a port above 65535"))
+    u16::try_from(number).map_err(|_| corrupt("port number exceeds 65535"))
 }
 
 fn read_app_name(name: &str) -> Result<AppName, DecodeError> {
@@ -121,13 +119,13 @@ fn read_app_name(name: &str) -> Result<AppName, DecodeError> {
 }
 
 fn read_module_digest(bytes: &[u8]) -> Result<ModuleDigest, DecodeError> {
-    bytes.try_into().map(ModuleDigest).map_err(|_| corrupt("a digest is not 32 bytes"))
+    bytes.try_into().map(ModuleDigest).map_err(|_| corrupt("module digest is not 32 bytes long"))
 }
 
-/// Writes a value as JSON: for types that files and other programs share, or that are written too seldom to have a
-/// protobuf form too.
+/// Serializes a value as JSON. Used for types that are shared with files or other programs, or that are written too
+/// rarely to justify a protobuf form.
 fn write_json(value: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(value).expect("our types have text for keys")
+    serde_json::to_vec(value).expect("all map keys serialize as strings")
 }
 
 fn read_json<T: DeserializeOwned>(json: &[u8]) -> Result<T, DecodeError> {

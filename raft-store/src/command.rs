@@ -1,4 +1,4 @@
-//! Everything that can be written to the log, and every answer.
+//! The commands that can be written to the Raft log, and their replies and rejections.
 
 use std::time::Duration;
 
@@ -10,85 +10,85 @@ use crate::fleet::{
     TargetOverride, TeamChange, Timestamp, Trust, TrustChange, VoterPreference, WallClockOffset,
 };
 
-/// One log entry: commands of several writers, applied in order, each answered on its own.
+/// The payload of one log entry: commands from several writers, applied in order, each with its own result.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Batch(pub Vec<Command>);
 
-/// One change of the fleet, stamped by the leader that proposed it.
+/// One change to the replicated state, timestamped by the leader that proposed it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Command {
-    /// Makes a retry safe: a command that comes again under the same id changes nothing and gets the first answer.
-    /// `None`: the command is applied whenever it comes.
+    /// Idempotency key: a command that repeats this id changes nothing and gets the original result. With `None`, the
+    /// command is applied every time.
     pub request: Option<RequestId>,
-    /// Time on the fleet's clock when the leader proposed the command.
+    /// Time on the cluster's monotonic clock at which the leader proposed the command.
     pub time: Timestamp,
     pub change: Change,
 }
 
-/// Identifies a request of a client, so that a retry is recognised.
+/// Identifies a client request, so that retries can be deduplicated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RequestId {
     pub client: String,
-    /// Number of the request, which rises with each request of the client.
+    /// Sequence number, which increases with each request from this client.
     pub sequence: u64,
 }
 
-/// What a command changes in the fleet.
+/// The change that a command makes to the replicated state.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {
-    /// Creates an open cluster. This is the first command of its log, and `member` gets node id 1.
+    /// Bootstraps a cluster without mTLS. This is the first command in its log, and `member` gets node id 1.
     InitCluster {
         id: ClusterId,
         name: String,
         member: Member,
     },
-    /// Creates a closed cluster (see [`Trust`]). This is the first command of its log, and `member` gets node id 1.
+    /// Bootstraps a cluster with mTLS (see [`Trust`]). This is the first command in its log, and `member` gets node id 1.
     FoundCluster {
         id: ClusterId,
         name: String,
         member: Member,
         trust: Trust,
     },
-    /// Adds a node to an open cluster.
+    /// Adds a node to a cluster without mTLS.
     AddMember {
         member: Member,
     },
-    /// Adds a node to a closed cluster.
+    /// Adds a node to a cluster with mTLS.
     AdmitMember {
         member: Member,
         key: NodeKey,
-        /// Name of the invitation that the node used; `None` if somebody with the right to do so added it.
+        /// Name of the join token that the node used; `None` if an authorized user added the node.
         invitation: Option<String>,
     },
-    /// Admits a node under a new id in place of its former one.
+    /// Readmits a node under a new id, which replaces its old one.
     ReplaceMember(Box<ReplaceMember>),
     /// Clears alarms about stores that were set aside.
     ClearAlarms {
         ids: Vec<u64>,
     },
-    /// Changes who may do what in a closed cluster.
+    /// Changes the CAs, users, join tokens, secrets or mTLS mode of the cluster.
     Trust(TrustChange),
     Team(TeamChange),
-    /// A change of the apps, secrets, certificates or users of a team. The team owns what it creates.
+    /// Scopes a change of apps, secrets, certificates or users to a team. The team owns what the change creates.
     InTeam {
         team: String,
         /// Log index of the state against which the change was authorized.
         authorized_at: u64,
         change: Box<Change>,
     },
-    /// Changes the certificates that all nodes serve with.
+    /// Changes the TLS certificates that all nodes serve.
     Certificate(CertificateChange),
-    /// Brings the code of a filter, or lets it go.
+    /// Uploads or removes the WebAssembly module of a filter.
     Module {
         module: ModuleDigest,
         change: ModuleChange,
     },
-    /// Makes a change that somebody asked for, and remembers who that was and what became of it.
+    /// Applies a change on behalf of `who`, and records the caller and the result in the audit log.
     By {
         who: String,
         change: Box<Change>,
     },
-    /// Updates the record of a node that came back with another address, version or label.
+    /// Updates the record of a node that restarted with a different address, version or labels.
     UpdateMember {
         node: NodeId,
         member: Member,
@@ -97,28 +97,28 @@ pub enum Change {
         node: NodeId,
         availability: Availability,
     },
-    /// Says whether a member is to vote.
+    /// Sets whether a member should be a Raft voter.
     SetBallot {
         node: NodeId,
         ballot: VoterPreference,
     },
-    /// Drains a node: it gives up its traffic phase by phase, and what is still open after `deadline` is cut off.
+    /// Drains a node in phases. Sessions that are still open after `deadline` are force-closed.
     DrainNode {
         node: NodeId,
         deadline: Duration,
-        /// How long no new session may have begun before the node counts as quiet.
+        /// How long the node must go without a new session before it counts as quiet.
         quiet: Duration,
         /// Whether the node leaves the cluster after the drain.
         leaves: bool,
-        /// Whether the drain skips to its end, because the node is gone already.
+        /// Whether the drain skips to its final phase because the node is already down.
         cut: bool,
     },
-    /// Creates or changes apps: all of them, or none if one is refused.
+    /// Creates or updates apps atomically: if one is rejected, none is changed.
     ApplyApps {
         apps: Vec<ApplyApp>,
     },
-    /// Brings back apps of a backup. This is like `ApplyApps`, but an app that the fleet does not have gets its past
-    /// versions back as well.
+    /// Restores apps from a backup. Like `ApplyApps`, but an app that does not exist yet also gets its version history
+    /// back.
     RestoreApps {
         apps: Vec<RestoreApp>,
     },
@@ -128,62 +128,61 @@ pub enum Change {
         app: AppName,
         if_version: Option<u64>,
     },
-    /// Makes a new generation of an app from the spec of version `to`; `None` means the version before the wanted
-    /// one.
+    /// Creates a new generation of an app from the spec of version `to`; `None` means the version before the latest.
     Rollback {
         app: AppName,
         to: Option<u64>,
         if_version: Option<u64>,
         placed: Vec<NodeId>,
     },
-    /// Pauses, resumes, promotes or aborts the rollout of an app, as a user asked.
+    /// Pauses, resumes, promotes or aborts the rollout of an app at a user's request.
     Steer {
         app: AppName,
         if_version: Option<u64>,
         steer: RolloutAction,
     },
-    /// Overrides the number of replicas that the spec of an app asks for; `None` removes the override.
+    /// Overrides the replica count in an app's spec; `None` removes the override.
     ScaleApp {
         app: AppName,
         replicas: Option<Replicas>,
         if_version: Option<u64>,
     },
-    /// Takes a target out of service, takes that back, or weighs it otherwise than the spec.
+    /// Drains or undrains a target, or overrides its weight.
     SetTarget {
         app: AppName,
         target: String,
         order: TargetOverride,
     },
-    /// Like `SetTarget`, for a target of the serving spec that the wanted spec lacks: during a rollout, or after one
-    /// has failed.
+    /// Like `SetTarget`, for a target that is in the serving spec but not in the latest one, as during a rollout or
+    /// after a failed one.
     SetServingTarget {
         app: AppName,
         target: String,
         order: TargetOverride,
     },
-    /// Registers a load balancer outside the fleet, which is told from now on where apps serve.
+    /// Registers an external load balancer, which is then kept in sync with the nodes that serve each app.
     PutBalancer {
         name: String,
         balancer: Balancer,
-        /// Whether to replace a balancer of the same name; if false, a different one of that name is an error.
+        /// Whether to replace an existing balancer of the same name; if false, one with different settings is an error.
         replace: bool,
     },
     RemoveBalancer {
         name: String,
     },
-    /// Records as an event what a program outside says that brings specs to the fleet, and changes nothing else.
+    /// Records an event from an external program that syncs specs to the cluster. Changes nothing else.
     Tell {
-        /// Name of the program's source, for people.
+        /// Human-readable name of the source that the specs are synced from.
         source: String,
         message: String,
     },
-    /// Gives a new leader control of the rollouts, and records the time of day that it tells.
+    /// Makes a new leader the rollout coordinator, and records its wall-clock offset.
     TakeControl {
         term: u64,
         node: NodeId,
         day_offset: WallClockOffset,
     },
-    /// Applies a decision of the coordinator of `term`; refused when another term has taken control.
+    /// Applies a decision of the rollout coordinator of `term`; rejected if another term has taken control.
     Coordinate {
         term: u64,
         transition: Transition,
@@ -200,7 +199,7 @@ impl Change {
         }
     }
 
-    /// The change without the wrappers that say who makes it, and for which team.
+    /// Returns the change without its `By` and `InTeam` wrappers.
     pub fn inner(&self) -> &Self {
         let (Self::By { change, .. } | Self::InTeam { change, .. }) = self else { return self };
         change.inner()
@@ -223,9 +222,9 @@ impl Change {
 #[derive(Clone, Debug, PartialEq)]
 pub struct ApplyApp {
     pub spec: AppSpec,
-    /// Version that the app must be at. `Some(0)`: the app must not exist yet; `None`: any version.
+    /// Expected current version of the app. `Some(0)`: the app must not exist yet; `None`: any version.
     pub if_version: Option<u64>,
-    /// Nodes that the leader's placement chose for the app.
+    /// Nodes on which the leader placed the app.
     pub placed: Vec<NodeId>,
 }
 
@@ -235,52 +234,53 @@ pub struct RestoreApp {
     pub apply: ApplyApp,
     /// Version of the restored app, counted from 1.
     pub version: u64,
-    /// Versions before the one that is applied, oldest first. They were generations of another cluster, or of one
-    /// that is no more, so each has the generation 0 here.
+    /// Earlier versions of the app, oldest first. Their generations belonged to the cluster that was backed up, so each
+    /// has generation 0 here.
     pub past: Vec<HistoryEntry>,
 }
 
-/// A decision of the coordinator, which runs on the leader.
+/// A decision of the coordinator, the task on the leader that drives rollouts, drains and scaling.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Transition {
-    /// Moves steps of the rollout to `generation`, all or none; the desired state of each node follows its step.
-    /// `why` says, for the events, what let nodes go on that had finished their bake.
+    /// Atomically advances per-node steps of the rollout to `generation`; each node's desired state follows its step.
+    /// `why` is the reason, recorded in events, why nodes that finished their bake were allowed to proceed.
     Advance { app: AppName, generation: GenerationId, steps: Vec<(NodeId, Step)>, why: String },
-    /// Ends a rollout in which every step is done, except on nodes that are down: the generation serves, all others
-    /// drain, and a node that was down is asked to serve it when it returns.
+    /// Completes a rollout in which every step is done, except on nodes that are down. The generation becomes the
+    /// serving one and all others drain; a node that was down serves it when it returns.
     Complete { app: AppName, generation: GenerationId },
-    /// Turns a rollout back: nodes return to the generation it started `from`; if there is none, the rollout fails.
+    /// Starts a rollback: nodes return to the rollout's `from` generation. If there is none, the rollout fails.
     RollBack { app: AppName, generation: GenerationId, reason: String },
-    /// Ends a rollback: every node is back at the old generation, or `missing` names those that ran out of time.
+    /// Finishes a rollback. Every node is back on the old generation, except those named in `missing`, which timed out.
     RolledBack { app: AppName, generation: GenerationId, missing: String },
-    /// Stops a rollout where it stands, because it may not turn back by itself or cannot get back. The user decides.
+    /// Pauses a rollout because automatic rollback is disabled or impossible. The user decides how to proceed.
     Pause { app: AppName, generation: GenerationId, reason: String },
-    /// Raises the desired state of one generation on one node to `Drain` or `Remove`, never to serve: for a
-    /// generation that was withdrawn, or a node that gives an app back.
+    /// Advances the desired state of one generation on one node to `Drain` or `Remove`, never to `Serve`. Used when a
+    /// generation was withdrawn or an app is moved off a node.
     Assign { node: NodeId, app: AppName, generation: GenerationId, desired: Desired },
-    /// Forgets the assignment of a generation that its node reported as removed, and frees its ports.
+    /// Deletes the assignment of a generation that its node reported as removed, and frees its ports.
     Forget { node: NodeId, app: AppName, generation: GenerationId },
-    /// Places the serving generation on one more node, or again on a node that is giving it up.
+    /// Places the serving generation on an additional node, or again on a node that is draining or removing it.
     Place { app: AppName, generation: GenerationId, node: NodeId },
-    /// Like `Place`, while a rollout is unfinished. `generation` is the stable one, from which the rollout started.
+    /// Like `Place`, during an unfinished rollout. `generation` is the stable one, from which the rollout started.
     PlaceStable { app: AppName, generation: GenerationId, node: NodeId },
-    /// Adds a node to the unfinished rollout to `generation`. The node prepares it, and shifts in its turn.
+    /// Adds a node to the unfinished rollout to `generation`. The node prepares it, and shifts traffic when the rollout
+    /// reaches it.
     JoinRollout { app: AppName, generation: GenerationId, node: NodeId },
-    /// Records something that a node reported as an event, and changes nothing else.
+    /// Records a message from a node as an event. Changes nothing else.
     Note { app: AppName, node: NodeId, message: String },
-    /// Chooses new ports for entries of `listen` that leave the choice to the cluster, where processes outside the
-    /// fleet hold the current ones. `taken` lists the ports that such processes hold on the node.
+    /// Reallocates the ports of `listen` entries with `port = 0` whose current ports are in use by other processes.
+    /// `taken` lists the ports that such processes use on the node.
     ChoosePorts { node: NodeId, app: AppName, generation: GenerationId, taken: Vec<u16> },
     /// Moves the drain of a node to its next phase.
     AdvanceDrain { node: NodeId, phase: DrainPhase, why: String },
-    /// Records that a node went away or came back.
+    /// Records that a node went down, was stopped or came back up.
     TellPresence { node: NodeId, presence: Presence, why: String },
-    /// Sets the number of replicas that the autoscaler decided; `short` is how many of them no node has room for.
+    /// Sets the replica count chosen by the autoscaler; `short` is the number of replicas that no node has capacity for.
     Scale { app: AppName, replicas: u32, short: u32, reason: String },
 }
 
 impl Transition {
-    /// The app that the transition is about; `None` if it is about a node.
+    /// The app that the transition applies to; `None` if it applies only to a node.
     pub fn app(&self) -> Option<&AppName> {
         match self {
             Self::Advance { app, .. }
@@ -301,10 +301,10 @@ impl Transition {
     }
 }
 
-/// Answer to a command that was accepted.
+/// The result of an accepted command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// The command was applied, and there is nothing more to say.
+    /// The command was applied and returns no data.
     Done,
     Member {
         node: NodeId,
@@ -314,7 +314,7 @@ pub enum Reply {
     },
 }
 
-/// What a command did to one app.
+/// The effect of a command on one app.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AppChanged {
     pub app: AppName,
@@ -327,13 +327,13 @@ pub struct AppChanged {
 pub enum Outcome {
     Created,
     Changed,
-    /// The spec equals the wanted one, so nothing was done.
+    /// The spec equals the latest applied one, so nothing changed.
     Unchanged,
-    /// The app finishes its sessions, its nodes give it back, and then it is gone.
+    /// The app was marked as deleted. It is removed once it has drained from all its nodes.
     Deleted,
 }
 
-/// Why a command was refused. The fleet is as it was before the command.
+/// Why a command was rejected. A rejected command has no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
     #[error("there is no app `{app}`")]
@@ -376,10 +376,10 @@ pub enum Rejection {
     BalancerExists { name: String },
     #[error("{why}")]
     InvalidBalancer { why: String },
-    /// The rules about who may come in, or who may do what, forbid the command.
+    /// The cluster's admission or authorization rules forbid the command.
     #[error("{why}")]
     Untrusted { why: String },
-    /// The command does not fit the teams that exist, or what they own.
+    /// The command conflicts with the existing teams or with what they own.
     #[error("{why}")]
     Team { why: String },
     #[error("{why}")]
@@ -387,10 +387,10 @@ pub enum Rejection {
     /// Another term took control after the coordinator had proposed the command.
     #[error("term {proposed} is over: term {current} is in control")]
     StaleTerm { proposed: u64, current: u64 },
-    /// The fleet has moved on since the coordinator looked at it.
+    /// The state changed after the command was planned, so its preconditions no longer hold.
     #[error("stale: {why}")]
     Stale { why: String },
-    /// The client has sent a later request since this one.
+    /// The client has already sent a request with a higher sequence number.
     #[error("request {sequence} of client {client} is older than its last one")]
     StaleRequest { client: String, sequence: u64 },
 }

@@ -1,17 +1,17 @@
-//! The durable half of the store: everything that has to be on disk before Raft may be told so.
+//! Durable storage: everything that must be on disk before a write is acknowledged to Raft.
 //!
 //! ```text
 //! <dir>/lock              one process at a time
-//! <dir>/node.a node.b     who this node is, and its vote      (slots)
-//! <dir>/mark.a mark.b     how far the log reached, committed  (slots)
+//! <dir>/node.a node.b     node identity and vote              (ab_file)
+//! <dir>/mark.a mark.b     log high-water mark, commit index   (ab_file)
 //! <dir>/log/              sled                                (engine, chunk)
-//! <dir>/snapshots/*.snap  the last two                        (snapshot)
-//! <dir>/served.a served.b what the node served last           (served)
-//! <dir>/served.modules/   the code of filters among that      (served)
-//! <dir>/lost-N/           stores that were set aside          (aside)
+//! <dir>/snapshots/*.snap  the two newest snapshots            (snapshot)
+//! <dir>/served.a served.b last known good state               (last_known_good)
+//! <dir>/served.modules/   its WebAssembly modules             (last_known_good)
+//! <dir>/lost-N/           stores that were set aside          (set_aside)
 //! ```
-//! One thread writes (`writer`). The rules and where they come from stand with the code that keeps them.
-//! Nothing here knows what a command means.
+//! A single thread (`writer`) writes the log, the vote and the high-water mark. Each durability rule is explained next
+//! to the code that enforces it. This module does not interpret commands.
 
 mod ab_file;
 mod chunk;
@@ -42,23 +42,23 @@ pub use self::{
 };
 use crate::{Fleet, log::LogStore, state_machine::StateMachine};
 
-/// A store that was opened, checked, and may take part in Raft.
+/// A store that has been opened and validated, and may participate in Raft.
 #[derive(Debug)]
 pub struct OpenedStore {
     pub identity: Identity,
     pub log: LogStore,
     pub state_machine: StateMachine,
     /// The applied state. `openraft::Raft::new` replays the log up to the last committed entry before it looks for a
-    /// leader, and publishes every step of that here.
+    /// leader, and each step of that replay is published here.
     pub fleet: watch::Receiver<Arc<Fleet>>,
     pub status: StoreStatus,
     /// The highest log index in the log or in the snapshot; 0 if the store is empty.
     pub reached: u64,
-    /// Whether the node led when the store was last written.
+    /// Whether this node was the leader when the store was last written.
     pub has_led: bool,
 }
 
-/// Makes created, renamed and removed names in a directory durable.
+/// Fsyncs a directory, so that file creations, renames and removals in it are durable.
 fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }

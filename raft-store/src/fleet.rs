@@ -1,13 +1,13 @@
-//! The replicated value: `Fleet::apply(index, &Command) -> Answer`, pure and total.
+//! The replicated state machine: `Fleet::apply(index, &Command) -> ApplyResult`, a pure and total function.
 //!
-//! `apply` reads no clock, no randomness and no hash order, and cannot fail the process: a command that makes no
-//! sense is answered with a `Rejection` and changes nothing. Large collections are persistent: a copy shares
-//! everything with its original, a change copies the few tree nodes on its way, and `OrdMap::diff` of two versions of
-//! a fleet skips what they share. So a change among 10,000 apps costs no more than among ten.
+//! `apply` does not depend on clocks, randomness or hash order, and cannot crash the process: an invalid command
+//! returns a `Rejection` and changes nothing. Large collections are persistent data structures: a clone shares
+//! everything with the original, an update copies only the tree nodes on its path, and `OrdMap::diff` of two versions
+//! skips shared subtrees. So a change costs no more with 10,000 apps than with ten.
 //!
-//! The meaning of each part, and the commands that change it, are in the file of that part: `app` (apps and their
-//! generations), `assignment` (what a node is asked to do), `rollout`, `scale`, `member`, `presence`, `drain`,
-//! `balancer`, `certificate`, `order`, `module`, `port`, `rejoin`, `restore`, `target`, `team`, `trust`.
+//! Each part of the state has a module that defines it and implements the commands that change it: `app` (apps and
+//! their generations), `assignment` (the desired state of each node), `rollout`, `scale`, `member`, `liveness`,
+//! `drain`, `balancer`, `certificate`, `acme`, `module`, `port`, `rejoin`, `restore`, `target`, `team`, `security`.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -71,69 +71,69 @@ pub use security::{
 pub use target::{TARGETS_SET_MAX, TargetOverride, TargetSetting, pools_emptied, targets_of};
 pub use team::{Object, Owner, Quota, Team, TeamChange, Teams};
 
-/// Most versions of an app that `history` shows and `rollback --to` can reach.
+/// Maximum number of versions kept per app for `history` and `rollback --to`.
 pub const HISTORY_MAX: usize = 10;
-/// Most events kept for `events`; the oldest are forgotten.
+/// Maximum number of events kept; the oldest are dropped.
 pub const EVENTS_MAX: usize = 1_000;
-/// Largest size of the text of an event, in bytes; the rest of a longer text is cut off.
+/// Maximum length of an event message, in bytes; longer messages are truncated.
 pub const EVENT_BYTES_MAX: usize = 1 << 10;
-/// Most clients whose last request is remembered; the one that wrote least recently is forgotten.
+/// Maximum number of clients whose last request is cached for deduplication; the least recent writer is evicted.
 pub const CLIENTS_MAX: usize = 1_024;
-/// Most apps per region. This is a limit of the product, not of the data structure.
+/// Maximum number of apps per region. This is a product limit, not one of the data structure.
 pub const APPS_MAX: usize = 10_000;
-/// Schema version of a new fleet. Later changes may raise it ([`crate::SchemaVersion`]), and a node refuses a fleet whose
-/// schema version is higher than the one it knows.
+/// Schema version of a new cluster. Later changes may raise it ([`crate::SchemaVersion`]), and a node rejects state whose
+/// schema version is higher than it supports.
 pub const SCHEMA_VERSION: u32 = 1;
 
-/// Everything that the cluster agrees on.
+/// The cluster's entire replicated state.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Fleet {
     /// Log index of the last command applied.
     pub index: u64,
-    /// The fleet's clock at the last command. It never goes back, and nothing in the fleet began later.
+    /// The cluster's monotonic clock as of the last command. It never decreases, and no start time in the state is later.
     pub time: Timestamp,
     pub cluster: Cluster,
     pub members: OrdMap<NodeId, Arc<Member>>,
-    /// Members that are away, each with the time it went.
+    /// Members that are down or stopped, each with the time at which it became so.
     pub absences: BTreeMap<NodeId, Absence>,
-    /// Members whose vote people have decided about; the fleet decides about all others.
+    /// Voter preferences set by operators. The cluster decides automatically whether other members vote.
     pub ballots: BTreeMap<NodeId, VoterPreference>,
-    /// Recoveries, members that returned under a new id, and alarms about their stores.
+    /// Disaster recoveries, members that rejoined under a new id, and alarms about their old stores.
     pub recovery: Arc<Recovery>,
     pub apps: OrdMap<AppName, Arc<App>>,
     pub generations: OrdMap<(AppName, GenerationId), Arc<Generation>>,
-    /// The apps that hold each TCP port of a node. An app keeps a port, and a host name there, from the moment a
-    /// generation is placed until the last generation that uses it has left the node. What its wanted generation no
-    /// longer asks for may by then belong to another app as well.
+    /// The apps that own each port of a node. An app owns a port, and its host names on it, from the moment a
+    /// generation is placed until the last generation that uses it has left the node. A port or host name that its
+    /// latest generation no longer uses may meanwhile belong to another app as well.
     pub ports: OrdMap<(NodeId, PortId), Arc<PortOwners>>,
     pub assignments: OrdMap<NodeId, OrdMap<(AppName, GenerationId), Arc<Assignment>>>,
-    /// Rollouts by the generation they lead to. Each generation has one; only the rollout to an app's wanted
-    /// generation may be unfinished. Finished ones stay as long as their generation does.
+    /// Rollouts, keyed by the generation being rolled out. Each generation has one, and only the rollout of an app's
+    /// latest generation may be unfinished. A finished rollout is kept as long as its generation.
     pub rollouts: OrdMap<(AppName, GenerationId), Arc<Rollout>>,
-    /// The code of filters, by its digest.
+    /// WebAssembly filter modules, by digest.
     pub modules: OrdMap<ModuleDigest, Arc<Module>>,
-    /// Load balancers outside the fleet, by name.
+    /// External load balancers, by name.
     pub balancers: BTreeMap<String, Arc<Balancer>>,
     /// Restored balancers that wait for their node to join, by name.
     pub deferred_balancers: BTreeMap<String, DeferredBalancer>,
-    /// The ports that restored apps had for `port = 0`.
+    /// The ports that had been allocated for `port = 0` to apps restored from a backup.
     pub port_reservations: PortReservations,
-    /// Keys and rights of a closed cluster. `None`: the cluster is open, and whoever reaches it is believed.
+    /// The cluster's keys, users and roles. `None` if mTLS is off, in which case every caller is trusted.
     pub trust: Option<Arc<Trust>>,
     pub teams: Teams,
-    /// Certificates that every node serves with, by name.
+    /// TLS certificates that every node serves, by name.
     pub certificates: OrdMap<String, Arc<Certificate>>,
-    /// The fleet's own authority; `None` = no app has needed one yet.
+    /// The internal CA; `None` until an app needs it.
     pub root: Option<Arc<Root>>,
-    /// The authority that certificates are ordered from; `None` = nobody has named one.
+    /// The ACME issuer; `None` if none is configured.
     pub issuer: Option<Arc<Issuer>>,
-    /// What becomes of the next certificate, by host.
+    /// ACME order state, by host.
     pub orders: OrdMap<String, Arc<Order>>,
-    /// Changes that people asked for lately, oldest first.
+    /// The audit log: recent changes requested by users, oldest first.
     pub audit: Vector<Arc<Audit>>,
     /// Recent events, oldest first.
     pub events: Vector<Arc<Event>>,
-    /// The last request of each client, by client.
+    /// The last request of each client and its result, for deduplicating retries.
     pub requests: OrdMap<String, Arc<CompletedRequest>>,
 }
 
@@ -141,14 +141,14 @@ pub struct Fleet {
 pub struct Cluster {
     /// Random id of the cluster; empty until the cluster is initialised.
     pub id: ClusterId,
-    /// Name of the region, for people.
+    /// Human-readable name of the region.
     pub name: String,
     pub schema_version: u32,
-    /// The leader that may advance rollouts. Commands of an older term change nothing.
+    /// The leader that may advance rollouts. Coordinator commands from an older term are rejected.
     pub controller: Controller,
-    /// Difference between the fleet's clock and the time of day, as the leader told it last.
+    /// Offset from the cluster's monotonic clock to wall-clock time, as last reported by the leader.
     pub day_offset: WallClockOffset,
-    /// Ids of the cluster before it was founded anew, the latest last.
+    /// The ids that the cluster had before disaster recoveries, oldest first.
     pub formerly: Vec<ClusterId>,
 }
 
@@ -159,50 +159,50 @@ pub struct Controller {
     pub node: NodeId,
 }
 
-/// Something that happened in the fleet, for people to read.
+/// A human-readable record of something that happened in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     /// Log index of the command that caused the event. Several events may share one.
     pub index: u64,
-    /// Time of day, since the Unix epoch.
+    /// Wall-clock time, since the Unix epoch.
     pub time: Timestamp,
     pub app: Option<AppName>,
     pub node: Option<NodeId>,
     pub message: String,
 }
 
-/// The last request of a client, with its answer, which a retry gets again.
+/// A client's last request and its result, which is returned again if the request is retried.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CompletedRequest {
     pub sequence: u64,
     pub answer: ApplyResult,
-    /// Log index of the answer, by which `CLIENTS_MAX` finds the client that wrote least recently.
+    /// Log index at which the request was applied. Used to evict the least recent client at `CLIENTS_MAX`.
     pub index: u64,
 }
 
 pub type ApplyResult = Result<Reply, Rejection>;
 
-/// When a change happens: the only clock that `apply` knows.
+/// The log index and timestamps of the command being applied. This is the only source of time for `apply`.
 #[derive(Clone, Copy)]
 struct LogPosition {
     index: u64,
-    /// Time on the fleet's clock, from which durations are measured.
+    /// Time on the cluster's monotonic clock, used to measure durations.
     time: Timestamp,
-    /// Time of day, for people.
+    /// Wall-clock time, for display.
     wall_time: Timestamp,
 }
 
 impl Fleet {
-    /// Applies the command at log index `index`. A refused command changes nothing but index, clock and remembered
-    /// requests.
+    /// Applies the command at log index `index`. A rejected command changes only the index, the clock, the request
+    /// cache and the audit log.
     pub fn apply(&mut self, index: u64, command: &Command) -> ApplyResult {
         self.index = index;
-        // A leader that has not applied all of the log yet may stamp an earlier time than an entry before has.
+        // A leader that has not applied the whole log yet may use an earlier timestamp than a previous entry.
         self.time = self.time.max(command.time);
         if let Some(result) = command.request.as_ref().and_then(|request| self.cached_result(request)) {
             return result;
         }
-        // Members of the first version take the command's time as it is, so this one must too while there are any.
+        // Version 0.1 uses the command's timestamp unchanged, so do the same while any member runs it.
         let all_have_clocks = self.supported_schema_version() >= SchemaVersion::V0_2;
         let time = if all_have_clocks { self.time } else { command.time };
         let at = LogPosition { index, time, wall_time: self.wall_time(time) };
@@ -211,8 +211,8 @@ impl Fleet {
             self.raise_schema_version(&command.change);
         }
         if !all_have_clocks && self.supported_schema_version() >= SchemaVersion::V0_2 {
-            // Until now each member had a clock of its own: one that began with a snapshot of the first version has not
-            // seen every time that others have.
+            // Until now, members' clocks could differ: one that started from a version 0.1 snapshot has not seen all
+            // the timestamps that the others have.
             self.time = self.latest_timestamp().max(command.time);
         }
         if let Some(request) = &command.request {
@@ -221,12 +221,12 @@ impl Fleet {
         result
     }
 
-    /// Converts a time on the fleet's clock into the time of day.
+    /// Converts a time on the cluster's monotonic clock to wall-clock time.
     pub fn wall_time(&self, time: Timestamp) -> Timestamp {
         self.cluster.day_offset.to_wall_clock(time)
     }
 
-    /// When the latest thing in the fleet began from which a duration is measured. All members know the same.
+    /// The latest timestamp in the state from which a duration is measured. It is the same on all members.
     pub(crate) fn latest_timestamp(&self) -> Timestamp {
         let drains = self.members.values().filter_map(|member| member.drain).map(|drain| drain.since);
         let absences = self.absences.values().map(|absence| absence.since);
@@ -238,7 +238,7 @@ impl Fleet {
         drains.chain(absences).chain(scales).chain(assignments).chain(rollouts).max().unwrap_or_default()
     }
 
-    /// SHA-256 of the encoded fleet: two replicas at the same index have the same digest.
+    /// SHA-256 of the encoded state. Two replicas at the same index have the same digest.
     pub fn digest(&self) -> [u8; 32] {
         Sha256::digest(crate::codec::encode_fleet(self)).into()
     }
@@ -253,7 +253,7 @@ impl Fleet {
             Change::FoundCluster { id, name, member, trust } => {
                 self.init_secured_cluster(at, (id, name), member, trust)
             }
-            // It was asked for before the cluster was closed, or began to be.
+            // The command was proposed before mTLS was enabled, or before enabling it began.
             Change::AddMember { .. } if self.trust.is_some() => {
                 Err(Rejection::Stale { why: "the cluster knows its nodes by their keys now".to_owned() })
             }

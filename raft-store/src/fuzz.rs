@@ -1,5 +1,5 @@
-//! Properties that must hold for any bytes of the log and of the disk: the targets that `chaos-tests/fuzz` runs for
-//! minutes, and tests over its corpus. Compiled for those two only.
+//! Fuzz targets that check properties which must hold for arbitrary log and disk bytes. `chaos-tests/fuzz` runs them
+//! for minutes, and unit tests replay its corpus. Compiled only for fuzzing and tests.
 
 use std::sync::LazyLock;
 
@@ -9,7 +9,7 @@ use crate::{Batch, Fleet, codec};
 /// One command of each kind, encoded as existing stores hold them.
 pub(crate) static EVERY_COMMAND: LazyLock<Vec<u8>> =
     LazyLock::new(|| decode_hex(include_str!("../testdata/batch.hex")));
-/// The encoded fleet that [`EVERY_COMMAND`] makes.
+/// The encoded fleet that results from applying [`EVERY_COMMAND`].
 pub(crate) static FLEET: LazyLock<Vec<u8>> =
     LazyLock::new(|| decode_hex(include_str!("../testdata/fleet.hex")));
 
@@ -19,20 +19,21 @@ fn decode_hex(hex: &str) -> Vec<u8> {
     digits.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect()
 }
 
-/// Checks that a batch reads back as it was written, and that two replicas which apply it are the same fleet after
-/// each command: one that got it from the log, and one that came by way of a snapshot.
+/// Checks that a batch survives an encoding round trip, and that two replicas that apply it are identical after each
+/// command: one built from the log, and one restored from a snapshot.
 pub fn fleet_commands(data: &[u8]) {
     let Ok(batch) = codec::decode_batch(data) else { return };
-    let decoded = codec::decode_batch(&codec::encode_batch(&batch)).expect("what was written");
+    let decoded = codec::decode_batch(&codec::encode_batch(&batch)).expect("an encoded batch decodes");
     assert_eq!(decoded, batch);
-    let populated = codec::decode_fleet(&FLEET).expect("a fleet of our own");
+    let populated = codec::decode_fleet(&FLEET).expect("the fleet fixture decodes");
     for fleet in [Fleet::default(), populated] {
         check_replicas_agree(fleet, &batch, &decoded);
     }
 }
 
 fn check_replicas_agree(mut first: Fleet, batch: &Batch, decoded: &Batch) {
-    let restore = |fleet: &Fleet| codec::decode_fleet(&codec::encode_fleet(fleet)).expect("what was written");
+    let restore =
+        |fleet: &Fleet| codec::decode_fleet(&codec::encode_fleet(fleet)).expect("an encoded fleet decodes");
     let mut second = restore(&first);
     let first_index = first.index + 1;
     for (number, (command, decoded_command)) in (0_u64..).zip(batch.0.iter().zip(&decoded.0)) {
@@ -45,12 +46,12 @@ fn check_replicas_agree(mut first: Fleet, batch: &Batch, decoded: &Batch) {
         assert_eq!(first.check(), Ok(()), "after {command:?}");
         if result.is_err() {
             let (index, time, requests) = (first.index, first.time, first.requests.clone());
-            // Who was refused what is remembered.
+            // The audit log also records rejected changes.
             let audit = first.audit.clone();
             assert_eq!(
                 first,
                 Fleet { index, time, requests, audit, ..before },
-                "a refusal changed something: {command:?}"
+                "a rejected command changed the state: {command:?}"
             );
         }
     }

@@ -1,22 +1,23 @@
-//! The state that a cluster agrees on, and its storage.
+//! The replicated state of a cluster, and its storage.
 //!
-//! `fleet` is the replicated value, and `command` everything that changes it; `codec` is their protobuf form, and
-//! `level` says which members know it. `log`, `disk` and `state_machine` are the durable half: openraft's storage
-//! over sled and files. `propose` is the way into the log. Nothing here knows sockets, nodes' clocks or the proxy.
+//! `fleet` is the replicated state, and `command` defines everything that changes it. `codec` is their protobuf
+//! encoding, and `schema_version` tracks which versions support which parts of it. `log`, `disk` and `state_machine`
+//! implement openraft's storage on sled and plain files. `propose` batches commands into log entries. This crate does
+//! not depend on sockets, node clocks or the proxy.
 
 #[cfg(test)]
 #[macro_use(test)]
 extern crate flotilla_panics as tokio;
 
-// The replicated value, and what changes it.
+// The replicated state, and the commands that change it.
 mod command;
 mod fleet;
 
-// Their form in the log.
+// Their encoding in the log.
 pub mod codec;
 mod schema_version;
 
-// The way into the log and onto the disk.
+// Proposing and storage.
 mod disk;
 mod log;
 mod null_store;

@@ -1,7 +1,7 @@
-//! openraft's log storage: entries and vote, over the writer thread and sled.
+//! openraft's log storage for entries and the vote, implemented on the writer thread and sled.
 //!
-//! Writes return when they are durable. Reads run on blocking threads, because sled may have to go to
-//! the disk. Every error is fatal to Raft, which is what openraft makes of a `StorageError`.
+//! Writes return once they are durable. Reads run on blocking threads, because sled may have to read from disk. Every
+//! error is fatal, because openraft shuts down on a `StorageError`.
 
 use std::{
     fmt,
@@ -24,8 +24,8 @@ use crate::{
     types::{Entry, LogId, StorageError, TypeConfig, Vote},
 };
 
-/// Most bytes that one read for replication returns, except for a single larger entry: 64 entries of any size would
-/// exceed the 4 MiB of a gRPC message, and that append would then fail for ever.
+/// Maximum number of bytes that one read for replication returns, except for a single larger entry. Otherwise 64 large
+/// entries could exceed the 4 MiB gRPC message limit, and that append would fail forever.
 const READ_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Clone, Debug)]
@@ -41,7 +41,7 @@ impl LogStore {
         Self { engine, writer, _lock: lock }
     }
 
-    /// Outlives the store.
+    /// Returns a handle for reading the last log id. The handle may outlive the store.
     pub fn end(&self) -> LogEnd {
         let state = self.writer.state_arc();
         LogEnd::new(move || state.view().end())
@@ -59,24 +59,26 @@ impl LogStore {
         match entries {
             Ok(Ok(entries)) => Ok(entries),
             Ok(Err(err)) => {
-                let poisoned = self.writer.state().poison(&format!("reading log entry {start}: {err}"));
+                let poisoned =
+                    self.writer.state().poison(&format!("failed to read log entry {start}: {err}"));
                 Err(storage_error(subject, ErrorVerb::Read, poisoned))
             }
             Err(panic) => {
-                let poisoned = self.writer.state().poison(&format!("reading log entry {start}: {panic}"));
+                let poisoned =
+                    self.writer.state().poison(&format!("failed to read log entry {start}: {panic}"));
                 Err(storage_error(subject, ErrorVerb::Read, poisoned))
             }
         }
     }
 
-    /// Waits until an entry at index `first` may be written, and refuses one that would leave a gap in the log.
+    /// Waits until an entry at index `first` may be written. Fails if the entry would leave a gap in the log.
     async fn wait_until_appendable(&self, first: u64) -> Result<(), StorageError> {
         let LogView { purged, last, .. } = self.view();
         if last.is_some_and(|last| last.index + 1 == first) || (last, purged) == (None, None) {
             return Ok(());
         }
         match purged.map(|purged| (purged, purged.index + 1)) {
-            // Such entries are purged already, so no reader ever sees them.
+            // These entries are already purged, so they are never read.
             Some((_, first_retained)) if first < first_retained && last.is_none() => Ok(()),
             Some((purged, first_retained)) if first == first_retained => self
                 .writer
@@ -96,7 +98,7 @@ impl LogStore {
     }
 }
 
-/// Where the log ends now, for elections: openraft does not say.
+/// A handle for reading the current last log id, which elections need and openraft does not expose.
 #[derive(Clone)]
 pub struct LogEnd(Arc<dyn Fn() -> Option<LogId> + Send + Sync>);
 
@@ -106,7 +108,7 @@ impl LogEnd {
         Self(Arc::new(last))
     }
 
-    /// `None`: it has never held an entry.
+    /// The id of the last log entry; `None` if the log has never held an entry.
     pub fn last(&self) -> Option<LogId> {
         (self.0)()
     }
@@ -193,7 +195,7 @@ fn read(engine: &Engine, indexes: Range<u64>, bytes_max: usize) -> Result<Vec<En
     let mut bytes = 0;
     engine.for_each_entry(indexes, |index, entry| {
         bytes += entry.len();
-        // The first entry is always returned: after an empty answer openraft would ask for the same range for ever.
+        // Always return the first entry: after an empty result, openraft would request the same range forever.
         if !entries.is_empty() && bytes > bytes_max {
             return Ok(false);
         }

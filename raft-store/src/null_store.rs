@@ -1,7 +1,8 @@
-//! A member without a store: Raft over nothing.
+//! Raft storage that stores nothing, for a member whose store cannot be opened.
 //!
-//! It keeps a node on speaking terms with its cluster while its disk is away: it learns who leads, and takes part in
-//! nothing. The caller must not let it vote or be sent entries; it would acknowledge what it does not keep.
+//! It keeps a node in contact with its cluster while its disk is unavailable: the node learns who the leader is, but
+//! does not take part in consensus. The caller must not let it vote or receive entries, because it would acknowledge
+//! state that it does not persist.
 
 use std::{fmt, io, ops::RangeBounds, sync::Arc};
 
@@ -19,13 +20,13 @@ use crate::{
     },
 };
 
-/// No entry, and the vote in memory alone.
+/// A Raft log store that holds no entries and keeps the vote only in memory.
 #[derive(Clone, Debug, Default)]
 pub struct NullLogStore {
     vote: Option<Vote>,
 }
 
-/// Always the same fleet.
+/// A Raft state machine that applies nothing and always publishes the same fleet.
 #[derive(Debug)]
 pub struct NullStateMachine {
     _fleet: watch::Sender<Arc<Fleet>>,

@@ -1,7 +1,7 @@
-//! The way into the log: commands of many writers share one entry.
+//! Proposes commands to Raft, batching those of concurrent writers into one log entry.
 //!
-//! openraft 0.9 syncs the disk once per entry and does nothing else meanwhile. Commands that arrive during a sync go
-//! into the next entry together, so the rate of commands can grow without more syncs.
+//! openraft 0.9 syncs the disk once per entry and does nothing else meanwhile. Commands that arrive during a sync are
+//! batched into the next entry, so the command rate can grow without more syncs.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -17,22 +17,22 @@ use crate::{
     types::{ApplyResults, Raft},
 };
 
-/// Most commands in one entry.
+/// Maximum number of commands in one entry.
 const COMMANDS_MAX: usize = 256;
-/// Largest size of an entry in bytes, except for a single larger command.
+/// Maximum size of an entry in bytes, except for a single larger command.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
-/// Largest size of a command in bytes: with everything around it, a command must fit into a gRPC message of 4 MiB.
+/// Maximum size of a command in bytes. With its framing, a command must fit into a gRPC message of 4 MiB.
 const COMMAND_BYTES_MAX: usize = 3 << 20;
-/// Most commands that wait for their entry; the next one is refused as [`ProposeError::Busy`].
+/// Maximum number of queued commands; further ones are rejected with [`ProposeError::Busy`].
 const WAITING_MAX: usize = 1_024;
 
-/// How long proposing may take.
+/// Timeouts for proposing commands.
 #[derive(Clone, Copy, Debug)]
 pub struct ProposeOptions {
-    /// How long an entry may take from being proposed to its answers. openraft 0.9 may never answer a leader that was
-    /// deposed.
+    /// Maximum time from proposing an entry to receiving its results. openraft 0.9 may never complete the write of a
+    /// deposed leader.
     pub write_timeout: Duration,
-    /// How long a leader may go without an answer from a quorum before it stops proposing.
+    /// How long a leader may go without an acknowledgement from a quorum before it stops proposing.
     pub quorum_timeout: Duration,
 }
 
@@ -44,19 +44,19 @@ impl Default for ProposeOptions {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// Nothing was proposed: another node leads, or none does.
+    /// Nothing was proposed: another node is the leader, or there is no leader.
     #[error("this node is not the leader")]
     NotLeader { leader: Option<NodeId> },
-    /// Nothing was proposed: most voters do not answer.
+    /// Nothing was proposed: a majority of voters is not responding.
     #[error("the leader has no quorum")]
     NoQuorum,
-    /// Nothing was proposed: too many commands wait already.
+    /// Nothing was proposed: the queue of commands is full.
     #[error("too many changes are waiting")]
     Busy,
     /// Nothing was proposed: the command is too large.
-    #[error("a change of {bytes} bytes exceeds the {max} an entry may have")]
+    #[error("the change is too large: {bytes} bytes, but the limit is {max}")]
     TooLarge { bytes: usize, max: usize },
-    /// The change may or may not have happened. Look, or send it again under the same request id.
+    /// The change may or may not have been applied. Check the state, or retry with the same request id.
     #[error("the outcome of the change is unknown")]
     Unknown,
     /// Raft has stopped on this node; the process has to exit.
@@ -64,13 +64,13 @@ pub enum ProposeError {
     Fatal(String),
 }
 
-/// Handle that hands commands to the [`ProposerTask`]. Cheap to clone.
+/// A handle for submitting commands to the [`ProposerTask`]. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Proposer {
     waiting: mpsc::Sender<PendingCommand>,
 }
 
-/// Proposes the commands that the [`Proposer`]s hand over, until the last of them is dropped.
+/// Proposes the commands that [`Proposer`]s submit, until the last `Proposer` is dropped.
 pub struct ProposerTask {
     raft: Raft,
     options: ProposeOptions,
@@ -92,8 +92,8 @@ impl Proposer {
         (Self { waiting }, ProposerTask { raft, options, incoming, waiting: VecDeque::new() })
     }
 
-    /// Proposes a command, and returns its answer once it was applied on this node. Dropping the future before the
-    /// command's turn has come withdraws it.
+    /// Proposes a command, and returns its result once it has been applied on this node. Dropping the future while the
+    /// command is still queued cancels it.
     pub async fn propose(&self, command: Command) -> Result<ApplyResult, ProposeError> {
         let (command, bytes) = with_encoded_len(command);
         if bytes > COMMAND_BYTES_MAX {
@@ -106,7 +106,7 @@ impl Proposer {
                 ProposeError::Fatal("the proposer has stopped".to_owned())
             }
         })?;
-        // A task that ended without an answer may have proposed the command.
+        // If the task exited without sending a result, it may still have proposed the command.
         result_rx.await.unwrap_or(Err(ProposeError::Unknown))
     }
 }
@@ -135,7 +135,7 @@ impl ProposerTask {
             batch.into_iter().map(|waiting| (waiting.command, waiting.result_tx)).unzip();
         match self.write(Batch(commands)).await {
             Ok(ApplyResults(results)) => {
-                debug_assert_eq!(senders.len(), results.len(), "one answer per command");
+                debug_assert_eq!(senders.len(), results.len(), "one result per command");
                 for (sender, result) in senders.into_iter().zip(results) {
                     let _closed = sender.send(Ok(result));
                 }
@@ -153,8 +153,8 @@ impl ProposerTask {
         let written = tokio::time::timeout(self.options.write_timeout, self.raft.client_write(batch)).await;
         match written {
             Ok(Ok(response)) => Ok(response.data),
-            // openraft returns this error both to a node that did not lead and to a leader whose entry was cut off
-            // since, and a third node may still bring that entry to a quorum.
+            // openraft returns this error both on a node that was not the leader and on a leader whose entry has since
+            // been truncated. In the second case, another node may still commit that entry.
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => Err(ProposeError::Unknown),
             Ok(Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(err)))) => {
                 unreachable!("not a membership change: {err}")
@@ -164,7 +164,8 @@ impl ProposerTask {
         }
     }
 
-    /// Checks that this node leads before an entry is proposed: only here is it certain that nothing was proposed.
+    /// Checks that this node is the leader before proposing. Only a failure at this point guarantees that nothing was
+    /// proposed.
     fn require_leadership(&self) -> Result<(), ProposeError> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
@@ -183,11 +184,11 @@ impl ProposerTask {
     }
 }
 
-/// Takes the next entry's commands out of `waiting`, in order, as many as fit.
+/// Removes the commands for the next entry from `waiting`, in order, as many as fit.
 ///
-/// Ids come from the log index, so two changes that could make the same kind of id, of one app or of the
-/// members, never share an entry. The later one waits, and with it everything of that app behind it. What
-/// the coordinator decides makes no ids: all of one round may share an entry.
+/// Ids are derived from the log index, so two changes that could create the same kind of id (for the same app, or for
+/// members) never share an entry. The later change is deferred, along with all changes to that app that are queued
+/// behind it. Coordinator decisions create no ids, so all decisions of one round may share an entry.
 fn take_batch(waiting: &mut VecDeque<PendingCommand>) -> Vec<PendingCommand> {
     let mut batch: Vec<PendingCommand> = Vec::new();
     let mut bytes = 0;
@@ -221,7 +222,7 @@ enum ConflictKey {
     App(AppName),
 }
 
-/// Whether changes of the same subject may be in one entry.
+/// Whether changes with the same conflict key may share a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum EntrySharing {
     Yes,
@@ -275,7 +276,7 @@ fn conflict_keys(change: &Change) -> (EntrySharing, Vec<ConflictKey>) {
 fn with_encoded_len(command: Command) -> (Command, usize) {
     let mut batch = Batch(vec![command]);
     let bytes = codec::encode_batch(&batch).len();
-    (batch.0.pop().expect("just put there"), bytes)
+    (batch.0.pop().expect("the batch has one command"), bytes)
 }
 
 #[cfg(test)]

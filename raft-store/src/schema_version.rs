@@ -1,15 +1,17 @@
-//! What members of older versions know of the log format. PURE.
+//! Compatibility with older members: which parts of the log format each version supports. PURE.
 //!
-//! A node stops at a command, a value or a spec field that it does not know (see `codec`), so the leader writes none of
-//! them before every member knows them. What a member knows follows from the version in its record, which nodes of
-//! every version keep right.
+//! A node stops at a command, value or spec field that it does not support (see `codec`), so the leader writes none of
+//! these until every member supports them. Support is derived from the binary version in the member's record, which
+//! nodes of every version keep up to date.
 //!
 //! To add something to the log or to a spec:
-//! 1. Mark it with the level of the next release: a spec field by a line in [`FIELDS`]; a command, a transition, or a
-//!    new field or value of one in `required_by_change` or `required_by_transition`. Users are then refused it until all members know it.
-//! 2. If the fleet does it by itself, ask [`Fleet::supported_schema_version`] first, and go on as before until all members know it.
-//! 3. Leave a new protobuf field out (0, empty, `None`) if it says nothing new.
-//! 4. Never change the effect that an older command has on a fleet: another effect needs a new command, or a new field.
+//! 1. Mark it with the schema version of the next release: a spec field with a line in [`FIELDS`]; a command, a
+//!    transition, or a new field or value of one in `required_by_change` or `required_by_transition`. Requests that use
+//!    it are then rejected until all members support it.
+//! 2. If the fleet uses it automatically, check [`Fleet::supported_schema_version`] first, and keep the old behaviour
+//!    until all members support it.
+//! 3. Leave a new protobuf field unset (0, empty, `None`) if it carries no new information.
+//! 4. Never change the effect of an existing command on a fleet: a different effect needs a new command or a new field.
 
 use std::fmt;
 
@@ -21,7 +23,7 @@ use crate::{
     TrustChange, fleet::targets_of,
 };
 
-/// Releases that added something to the log or to specs; each of them is one level.
+/// A version of the log and spec format. There is one for each release that extended the format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SchemaVersion {
     V0_1 = 1,
@@ -30,10 +32,10 @@ pub enum SchemaVersion {
 }
 
 impl SchemaVersion {
-    /// Newest level, which this binary knows.
+    /// The newest schema version that this binary supports.
     pub const NEWEST: Self = Self::V0_3;
 
-    /// Level that a binary of `version` knows. A version newer than this binary counts as [`Self::NEWEST`].
+    /// The schema version that a binary of `version` supports. A version newer than this binary counts as [`Self::NEWEST`].
     pub fn of(version: &str) -> Self {
         let mut numbers = version.split(['.', '-', '+']).map_while(|number| number.parse::<u64>().ok());
         match (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) {
@@ -44,8 +46,8 @@ impl SchemaVersion {
     }
 }
 
-/// Spec fields that the first version did not have, by their path in the canonical form; lists are looked through. An
-/// entry with a value means that only this value of the field is new.
+/// Spec fields that were added after version 0.1, by their path in the canonical form; a path matches any element of a
+/// list. An entry with a value means that only this value of the field is new.
 pub const FIELDS: &[(&str, Option<&str>, SchemaVersion)] = &[
     ("timeouts.stream_idle", None, SchemaVersion::V0_2),
     ("log", None, SchemaVersion::V0_2),
@@ -78,29 +80,29 @@ pub const FIELDS: &[(&str, Option<&str>, SchemaVersion)] = &[
     ("filter.vm_config", None, SchemaVersion::V0_3),
     ("listen.tls.client_auth", None, SchemaVersion::V0_3),
     ("listen.tls.client_crl", None, SchemaVersion::V0_3),
-    // An absent field means 30 s to the first version, so its members cannot tell the two apart.
+    // In version 0.1 an absent field means 30 s, so its members cannot distinguish the two.
     ("timeouts.response_header", Some("30s"), SchemaVersion::V0_2),
 ];
 
 /// The default of `balance.panic_threshold` before 0.3. Older versions omit it from the canonical form.
 const OLD_PANIC_THRESHOLD: u32 = 30;
 
-/// The newest part of a change, which some members may not know yet.
+/// The newest feature that a change uses, and the schema version that introduced it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct RequiredVersion {
     since: SchemaVersion,
     feature: String,
 }
 
-/// Why a change cannot be written to the log now.
+/// Why a change cannot be written to the log until a node is upgraded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TooNew {
-    /// Some members, listed with their versions, do not know `what`.
-    #[error("{}, which {} not know {what}: upgrade {} first", MemberVersions(.members), if .members.len() == 1 { "does" } else { "do" },
+    /// Some members, listed with their versions, do not support the feature `what`.
+    #[error("{}, which {} not support {what}: upgrade {} first", MemberVersions(.members), if .members.len() == 1 { "does" } else { "do" },
         if .members.len() == 1 { "it" } else { "them" })]
     ForMembers { members: Vec<(String, String)>, what: String },
     #[error(
-        "{name} runs {version}, which does not know all that this fleet has in its log: upgrade it first"
+        "{name} runs {version}, which does not support all features in this fleet's log: upgrade it first"
     )]
     ForNewcomer { name: String, version: String },
 }
@@ -118,7 +120,7 @@ impl fmt::Display for MemberVersions<'_> {
 }
 
 impl Fleet {
-    /// Newest level that every member knows.
+    /// The newest schema version that every member supports.
     pub fn supported_schema_version(&self) -> SchemaVersion {
         self.current_members()
             .map(|member| SchemaVersion::of(&member.binary_version))
@@ -126,7 +128,7 @@ impl Fleet {
             .unwrap_or(SchemaVersion::V0_1)
     }
 
-    /// Checks that every member, those that are away included, knows all parts of a change before it is written.
+    /// Checks, before a change is proposed, that every member supports all of it, including members that are down.
     pub fn check_supported(&self, change: &Change) -> Result<(), TooNew> {
         if let Some(member) = change.joining_member()
             && u32::from(SchemaVersion::of(&member.binary_version)) < self.cluster.schema_version
@@ -164,8 +166,8 @@ impl Fleet {
         }
     }
 
-    /// Raises the fleet's schema version to that of a change: from now on only nodes that know the change can have
-    /// the fleet.
+    /// Raises the fleet's schema version to the one that a change requires. From then on, only nodes that support the
+    /// change can load the fleet.
     pub(crate) fn raise_schema_version(&mut self, change: &Change) {
         if let Some(required) = required_by_change(change) {
             self.cluster.schema_version = self.cluster.schema_version.max(required.since.into());
@@ -188,7 +190,7 @@ impl From<SchemaVersion> for u32 {
     }
 }
 
-/// The newest part of a change; `None` if every version knows all of it.
+/// The schema version that a change requires; `None` if every version supports it.
 fn required_by_change(change: &Change) -> Option<RequiredVersion> {
     match change {
         Change::ApplyApps { apps } => {
@@ -196,14 +198,14 @@ fn required_by_change(change: &Change) -> Option<RequiredVersion> {
         }
         Change::SetBallot { .. } => Some(RequiredVersion {
             since: SchemaVersion::V0_2,
-            feature: "votes that people decide about".to_owned(),
+            feature: "promoting or demoting voters".to_owned(),
         }),
         Change::RestoreApps { apps } => {
             let past = apps.iter().flat_map(|app| &app.past).map(|entry| entry.spec.as_ref());
             let specs = apps.iter().map(|app| &app.apply.spec).chain(past);
             let own = RequiredVersion {
                 since: SchemaVersion::V0_2,
-                feature: "versions that come back from a backup".to_owned(),
+                feature: "restoring app history from a backup".to_owned(),
             };
             specs.filter_map(required_by_spec).chain([own]).max_by_key(|required| required.since)
         }
@@ -223,23 +225,23 @@ fn required_by_change(change: &Change) -> Option<RequiredVersion> {
         }
         Change::SetTarget { .. } => Some(RequiredVersion {
             since: SchemaVersion::V0_2,
-            feature: "targets that are set by hand".to_owned(),
+            feature: "manual target overrides".to_owned(),
         }),
         Change::SetServingTarget { .. } => Some(RequiredVersion {
             since: SchemaVersion::V0_3,
-            feature: "settings for a target that the newest spec lacks".to_owned(),
+            feature: "overriding a target that is not in the newest spec".to_owned(),
         }),
-        Change::Tell { .. } => Some(RequiredVersion {
-            since: SchemaVersion::V0_2,
-            feature: "events of those who bring specs".to_owned(),
-        }),
+        Change::Tell { .. } => {
+            Some(RequiredVersion { since: SchemaVersion::V0_2, feature: "sync events".to_owned() })
+        }
         Change::Coordinate { transition, .. } => required_by_transition(transition),
         Change::By { change, .. } => {
-            let own = RequiredVersion { since: SchemaVersion::V0_2, feature: "closed clusters".to_owned() };
+            let own =
+                RequiredVersion { since: SchemaVersion::V0_2, feature: "clusters with mTLS".to_owned() };
             required_by_change(change).into_iter().chain([own]).max_by_key(|required| required.since)
         }
         Change::FoundCluster { .. } | Change::AdmitMember { .. } | Change::Trust(_) => {
-            Some(RequiredVersion { since: SchemaVersion::V0_2, feature: "closed clusters".to_owned() })
+            Some(RequiredVersion { since: SchemaVersion::V0_2, feature: "clusters with mTLS".to_owned() })
         }
         Change::ReplaceMember(_) | Change::ClearAlarms { .. } => Some(RequiredVersion {
             since: SchemaVersion::V0_3,
@@ -256,11 +258,11 @@ fn required_by_change(change: &Change) -> Option<RequiredVersion> {
             OrderChange::SwitchIssuer { .. } | OrderChange::RecordFailure { .. },
         )) => Some(RequiredVersion {
             since: SchemaVersion::V0_3,
-            feature: "orders that are independent of each other".to_owned(),
+            feature: "independent ACME orders".to_owned(),
         }),
         Change::Certificate(_) => Some(RequiredVersion {
             since: SchemaVersion::V0_2,
-            feature: "certificates of the fleet".to_owned(),
+            feature: "certificates stored in the fleet".to_owned(),
         }),
         Change::InitCluster { .. }
         | Change::AddMember { .. }
@@ -299,12 +301,13 @@ fn required_by_transition(transition: &Transition) -> Option<RequiredVersion> {
     }
 }
 
-/// The newest part of a spec.
+/// The schema version that a spec requires; `None` if every version supports it.
 fn required_by_spec(spec: &AppSpec) -> Option<RequiredVersion> {
     required_by_fields(spec).into_iter().chain(required_by_values(spec)).max_by_key(|required| required.since)
 }
 
-/// The newest value of a field that older versions have, too. Newer levels are checked first.
+/// The schema version that is required by new values of fields that older versions also have. Newer versions are
+/// checked first.
 fn required_by_values(spec: &AppSpec) -> Option<RequiredVersion> {
     match spec.rollout.parallelism() {
         MaxParallel::Percent(_) => {
@@ -374,14 +377,15 @@ fn required_by_values(spec: &AppSpec) -> Option<RequiredVersion> {
     if let Some(variable) = used(&flotilla_spec::REQUEST_PLACEHOLDERS) {
         return Some(RequiredVersion {
             since: SchemaVersion::V0_2,
-            feature: format!("`{variable}` in a header field"),
+            feature: format!("`{variable}` in a header"),
         });
     }
     let source = targets_of(spec).find_map(|(_, target)| target.source())?;
-    Some(RequiredVersion { since: SchemaVersion::V0_2, feature: format!("targets of `{source}:`") })
+    Some(RequiredVersion { since: SchemaVersion::V0_2, feature: format!("`{source}:` targets") })
 }
 
-/// The newest field of a spec. The canonical form leaves out default values, so a field that is there was set.
+/// The schema version that is required by the fields of a spec. The canonical form omits default values, so any field
+/// that is present was set explicitly.
 fn required_by_fields(spec: &AppSpec) -> Option<RequiredVersion> {
     let json = spec.to_json();
     let text = String::from_utf8_lossy(&json);
@@ -456,21 +460,20 @@ mod tests {
         let new = apply("stream_idle = \"5m\"");
         Log::new(&["0.2.0", "0.3.1", "1.0.0"]).check(&new, "");
         let mixed = Log::new(&["0.2.0", "0.1.0", "0.2.0"]);
-        mixed.check(&new, "n2 runs 0.1.0, which does not know `timeouts.stream_idle`: upgrade it first");
+        mixed.check(&new, "n2 runs 0.1.0, which does not support `timeouts.stream_idle`: upgrade it first");
         mixed.check(
             &apply("response_header = \"30s\""),
-            "n2 runs 0.1.0, which does not know `timeouts.response_header = \"30s\"`: upgrade it first",
+            "n2 runs 0.1.0, which does not support `timeouts.response_header = \"30s\"`: upgrade it first",
         );
         mixed.check(&apply("response_header = \"31s\", request = \"40s\""), "");
         let udp = parse("[[app]]\nname = \"dns\"\nlisten = [\"udp:53\"]\ntargets = [\"a:53\"]", Format::Toml);
         let apps = vec![ApplyApp { spec: udp.unwrap().remove(0), if_version: None, placed: vec![NodeId(1)] }];
-        let expected_error = "n2 runs 0.1.0, which does not know UDP ports: upgrade it first";
+        let expected_error = "n2 runs 0.1.0, which does not support UDP ports: upgrade it first";
         mixed.check(&Change::ApplyApps { apps }, expected_error);
         let logged = apply("idle = \"5m\" }\nlog = { sample = 0.5");
-        mixed.check(&logged, "n2 runs 0.1.0, which does not know `log`: upgrade it first");
+        mixed.check(&logged, "n2 runs 0.1.0, which does not support `log`: upgrade it first");
         let two = Log::new(&["0.1.0", "0.1.9", "0.2.0-rc1"]);
-        let expected_error =
-            "n1 runs 0.1.0 and n2 runs 0.1.9, which do not know `timeouts.stream_idle`: upgrade them first";
+        let expected_error = "n1 runs 0.1.0 and n2 runs 0.1.9, which do not support `timeouts.stream_idle`: upgrade them first";
         two.check(&new, expected_error);
     }
 
@@ -478,7 +481,7 @@ mod tests {
     fn an_audited_change_requires_the_version_of_the_inner_change() {
         let change = Change::Trust(TrustChange::SetRecoveryKey { recipient: "age1".to_owned() });
         let audited = Change::By { who: "ann".to_owned(), change: Box::new(change) };
-        let expected_error = "n2 runs 0.2.0, which does not know recovery keys: upgrade it first";
+        let expected_error = "n2 runs 0.2.0, which does not support recovery keys: upgrade it first";
         Log::new(&["0.3.0", "0.2.0"]).check(&audited, expected_error);
     }
 
@@ -488,13 +491,13 @@ mod tests {
         let mut log = Log::new(&["0.2.0", "0.1.0", "0.1.0"]);
         assert_eq!(log.0.supported_schema_version(), SchemaVersion::V0_1);
         log.write(Change::UpdateMember { node: NodeId(2), member: member("n2", "0.2.0") });
-        log.check(&new, "n3 runs 0.1.0, which does not know `timeouts.stream_idle`: upgrade it first");
+        log.check(&new, "n3 runs 0.1.0, which does not support `timeouts.stream_idle`: upgrade it first");
         log.write(Change::SetAvailability { node: NodeId(3), availability: Availability::Left });
         log.check(&new, "");
         assert_eq!(log.0.supported_schema_version(), SchemaVersion::V0_2);
-        // And back: one node gets its old binary again.
+        // Downgrade one node to its old binary.
         log.write(Change::UpdateMember { node: NodeId(2), member: member("n2", "0.1.0") });
-        log.check(&new, "n2 runs 0.1.0, which does not know `timeouts.stream_idle`: upgrade it first");
+        log.check(&new, "n2 runs 0.1.0, which does not support `timeouts.stream_idle`: upgrade it first");
     }
 
     #[test]
@@ -505,11 +508,11 @@ mod tests {
         log.check(&old, "");
         log.write(apply("stream_idle = \"5m\""));
         let expected_error =
-            "n9 runs 0.1.0, which does not know all that this fleet has in its log: upgrade it first";
+            "n9 runs 0.1.0, which does not support all features in this fleet's log: upgrade it first";
         log.check(&old, expected_error);
         log.check(&Change::AddMember { member: member("n9", "0.2.0") }, "");
         let decoded = crate::codec::decode_fleet(&crate::codec::encode_fleet(&log.0)).unwrap();
-        assert_eq!(decoded, log.0, "a snapshot remembers it");
+        assert_eq!(decoded, log.0, "a snapshot preserves the schema version");
     }
 
     #[test]
@@ -552,7 +555,7 @@ mod tests {
         mixed.check(&change(spec("2")), "");
         mixed.check(
             &change(spec("\"25%\"")),
-            "n2 runs 0.2.0, which does not know a percentage in `rollout.max_parallel`: upgrade it first",
+            "n2 runs 0.2.0, which does not support a percentage in `rollout.max_parallel`: upgrade it first",
         );
         let mut one = spec("1");
         assert!(mixed.0.check_supported(&change(one.clone())).is_err());
@@ -582,7 +585,7 @@ mod tests {
                 Change::ApplyApps { apps: vec![ApplyApp { spec, if_version: None, placed: vec![NodeId(1)] }] }
             };
             let expected_error =
-                "n2 runs 0.2.0, which does not know IPv6 addresses as hosts: upgrade it first";
+                "n2 runs 0.2.0, which does not support IPv6 addresses as hosts: upgrade it first";
             mixed.check(&change("::1"), expected_error);
             mixed.check(&change("192.0.2.1"), "");
             upgraded.check(&change("::1"), "");

@@ -1,12 +1,13 @@
-//! Turns the log into the `Fleet` (decode, `Fleet::apply`, publish) and keeps snapshots as files.
+//! The Raft state machine: applies log entries to the `Fleet` (decode, `Fleet::apply`, publish) and stores snapshots as
+//! files.
 //!
-//! The fleet is in memory only; the newest snapshot and the log behind it bring it back. A reader of the published
-//! value keeps the fleet it got: the next entry is applied to a copy that shares what it does not change.
+//! The fleet lives only in memory, and is rebuilt from the newest snapshot and the log entries after it. A published
+//! fleet is immutable: the next entry is applied to a copy that shares all unchanged data.
 //!
-//! A snapshot is sent as the bytes of its file: the sender's `RaftNetwork::full_snapshot` gets it open at its
-//! beginning, the receiver writes them, in any chunks, to what `Raft::begin_receiving_snapshot` gives it, and
-//! hands that to `Raft::install_full_snapshot`. The digest is part of the file, so it covers the way as
-//! well, and it is checked before anything is replaced.
+//! A snapshot is transferred as the bytes of its file. The sender's `RaftNetwork::full_snapshot` gets the file opened
+//! at offset 0. The receiver writes the bytes, in chunks of any size, to the file from
+//! `Raft::begin_receiving_snapshot`, and passes that file to `Raft::install_full_snapshot`. The digest is part of the
+//! file, so it also detects corruption in transit, and it is verified before anything is replaced.
 
 use std::{fs::File, io, sync::Arc, time::Duration};
 
@@ -27,9 +28,9 @@ use crate::{
     types::{ApplyResults, Entry, LogId, Snapshot, SnapshotMeta, StorageError, StoredMembership, TypeConfig},
 };
 
-/// How often a snapshot that waits for room looks for it.
+/// How often to check the free disk space while a snapshot is waiting for it.
 const FREE_SPACE_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Enough for any snapshot.
+/// An amount of free disk space that is enough for any snapshot.
 const AMPLE_FREE_SPACE_BYTES: u64 = 512 << 20;
 
 #[derive(Debug)]
@@ -39,14 +40,14 @@ pub struct StateMachine {
     disk: Disk,
 }
 
-/// Writes a snapshot of the state as it was when the builder was made, while the state machine goes on.
+/// Writes a snapshot of the state at the time the builder was created, while the state machine keeps applying entries.
 #[derive(Debug)]
 pub struct SnapshotBuilder {
     state: State,
     disk: Disk,
 }
 
-/// What the log has led to so far, and a snapshot has to bring back.
+/// The state that results from the entries applied so far, which is also what a snapshot restores.
 #[derive(Clone, Debug, Default)]
 pub struct State {
     pub fleet: Arc<Fleet>,
@@ -67,7 +68,7 @@ struct Disk {
 enum StateError {
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
-    #[error("the fleet in the snapshot cannot be decoded: {0}")]
+    #[error("failed to decode the fleet in the snapshot: {0}")]
     Decode(#[from] DecodeError),
     #[error(transparent)]
     Io(#[from] io::Error),
@@ -184,7 +185,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 }
 
 impl SnapshotBuilder {
-    /// openraft ends when a snapshot fails, and can do without one for as long as it takes.
+    /// Waits until the disk has space for the snapshot. openraft shuts down if a snapshot fails, but tolerates any delay.
     async fn wait_for_free_space(&self) -> Result<(), StorageError> {
         let store = self.disk.writer.state();
         if store.status.has_space_for(AMPLE_FREE_SPACE_BYTES) {
@@ -193,7 +194,9 @@ impl SnapshotBuilder {
         let bytes = codec::encode_fleet(&self.state.fleet).len() as u64;
         while !store.status.has_space_for(bytes) {
             if store.status.is_closing() {
-                let closed = io::Error::other("the store closes, and its disk has no room for a snapshot");
+                let closed = io::Error::other(
+                    "the store is closing, and there is not enough disk space for a snapshot",
+                );
                 return Err(storage_error(ErrorSubject::Snapshot(None), ErrorVerb::Write, closed));
             }
             store
@@ -237,7 +240,7 @@ fn install(snapshots: &Snapshots, expected_meta: &SnapshotMeta, file: File) -> R
 }
 
 impl Disk {
-    /// Runs a disk operation on a blocking thread. Any failure stops Raft, so it stops the rest of the store with it.
+    /// Runs a disk operation on a blocking thread. Any failure stops Raft, so it also poisons the rest of the store.
     async fn blocking<T: Send + 'static>(
         &self,
         verb: ErrorVerb,

@@ -1,7 +1,7 @@
-//! The type configuration of openraft: the only generic corner of the crate.
+//! The type configuration for openraft, and the only generic part of the crate.
 //!
-//! `Batch` and `ApplyResults` carry serde implementations only because openraft's `serde` feature asks
-//! for them. Their form is the protobuf of `codec`, so there is one encoding and not two.
+//! `Batch` and `ApplyResults` implement serde's traits only because openraft's `serde` feature requires it. They
+//! delegate to the protobuf encoding in `codec`, so there is only one encoding.
 
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use crate::{ApplyResult, Batch, NodeId, codec};
 
 openraft::declare_raft_types!(
-    /// A log entry is a `Batch`. A snapshot is an open file at its start, so that it is sent and
-    /// received in chunks and never has to be in memory twice.
+    /// A log entry is a `Batch`. A snapshot is an open file at offset 0, so that it is sent and received in chunks and
+    /// is never held in memory twice.
     pub TypeConfig:
         D = Batch,
         R = ApplyResults,
@@ -31,17 +31,17 @@ pub type Snapshot = openraft::Snapshot<TypeConfig>;
 pub type SnapshotMeta = openraft::SnapshotMeta<NodeId, openraft::BasicNode>;
 pub type StorageError = openraft::StorageError<NodeId>;
 
-/// Answers to the commands of a batch, in its order; empty for entries that Raft writes for itself.
+/// The results of the commands in a batch, in order; empty for Raft's own blank and membership entries.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ApplyResults(pub Vec<ApplyResult>);
 
-/// How patient Raft is. Only the proportion matters for correctness.
+/// Raft's heartbeat interval and timeouts. Only their ratios matter for correctness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timings {
     pub heartbeat: Duration,
     pub election_min: Duration,
     pub election_max: Duration,
-    /// Time limit for installing a snapshot. A node adds time for sending it, by its size.
+    /// Timeout for installing a snapshot. A node adds time for the transfer, depending on the snapshot's size.
     pub install_snapshot: Duration,
 }
 
@@ -56,8 +56,8 @@ impl Timings {
         install_snapshot: Duration::from_secs(10),
     };
 
-    /// The production timings made `divisor` times shorter, for tests. The snapshot timeout stays: it covers the real
-    /// work of writing a file.
+    /// The production timings divided by `divisor`, for tests. The snapshot timeout is unchanged, because it covers the
+    /// real work of writing a file.
     pub fn faster(divisor: u32) -> Self {
         let Self { heartbeat, election_min, election_max, install_snapshot } = Self::PRODUCTION;
         Self {
@@ -69,12 +69,12 @@ impl Timings {
     }
 }
 
-/// Number of entries between two snapshots that openraft makes on its own. Larger entries are covered by
+/// Number of entries between openraft's automatic snapshots. Large entries are handled by
 /// `StoreStatus::wants_snapshot`, which counts bytes.
 const SNAPSHOT_EVERY_ENTRIES: u64 = 4_096;
-/// Number of entries that a leader keeps behind its snapshot, for followers that are a little late.
+/// Number of entries that a leader retains before its snapshot, for followers that lag slightly.
 const KEEP_ENTRIES: u64 = 1_024;
-/// openraft's configuration as the store is built for it. The caller sets nothing but the timings.
+/// The openraft configuration that the store is designed for. The caller chooses only the timings.
 pub fn recommended_config(timings: Timings) -> openraft::Config {
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX).max(1);
     openraft::Config {
@@ -85,7 +85,7 @@ pub fn recommended_config(timings: Timings) -> openraft::Config {
         install_snapshot_timeout: millis(timings.install_snapshot),
         max_payload_entries: 64,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_EVERY_ENTRIES),
-        // Must exceed the snapshot interval, else a fresh snapshot would not end the lag.
+        // Must exceed the snapshot interval, or a follower would still count as lagging after a fresh snapshot.
         replication_lag_threshold: 2 * SNAPSHOT_EVERY_ENTRIES,
         max_in_snapshot_log_to_keep: KEEP_ENTRIES,
         purge_batch_size: 256,

@@ -1,6 +1,6 @@
-//! openraft's own suite against the real store. It does not cover reopening, crashes or damage: see
+//! Runs openraft's storage test suite against the real store. It does not cover reopening, crashes or corruption: see
 //! `store_kill.rs`, `store_damage.rs` and `store_disk.rs`.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 #[macro_use(test)]
 extern crate flotilla_panics as tokio;

@@ -1,7 +1,7 @@
-//! Files that are not what was written. Two outcomes are allowed: everything acknowledged is there,
-//! or the store is refused as lost. A shorter log that opens is neither.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
-#![allow(clippy::print_stdout, reason = "a test may speak")]
+//! Corrupted store files. Two outcomes are allowed: all acknowledged data is intact, or opening fails with
+//! `OpenError::Lost`. Opening with a shorter log is never allowed.
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+#![allow(clippy::print_stdout, reason = "tests may print")]
 
 #[allow(unused_imports, reason = "all tests here are async so far")]
 #[macro_use(test)]
@@ -45,7 +45,7 @@ enum Outcome {
 
 /// Opens a copy of `store` after `damage`. Panics on any outcome that is not allowed.
 async fn outcome(store: &TempDir, what: impl std::fmt::Display, damage: impl FnOnce(&Path)) -> Outcome {
-    // sled panics on some kinds of damage, which the store catches.
+    // sled panics on some kinds of corruption, and the store catches the panic.
     flotilla_panics::allow("/sled-");
     let copy = tempfile::tempdir().unwrap();
     copy_dir(store.path(), copy.path());
@@ -108,7 +108,7 @@ async fn a_flipped_bit_in_the_log_never_yields_wrong_data() {
             outcome(&store, format!("bit {bit} of byte {at}"), |dir| flip_bit(&dir.join("log/db"), at, bit));
         lost += usize::from(found.await == Outcome::Lost);
     }
-    assert!(lost > 0, "no flip was noticed");
+    assert!(lost > 0, "no flipped bit was detected");
 }
 
 #[tokio::test]
@@ -127,7 +127,7 @@ async fn an_empty_truncated_or_foreign_log_is_reported_as_lost() {
         }
     };
     let gone = why(|dir| fs::remove_dir_all(dir.join("log")).unwrap()).await;
-    assert_eq!(gone, "its log is gone");
+    assert_eq!(gone, "its log is missing");
     let emptied = why(|dir| fs::write(dir.join("log/db"), []).unwrap()).await;
     assert!(emptied.contains("empty"), "{emptied}");
 
@@ -197,7 +197,7 @@ async fn a_damaged_snapshot_is_recovered_from_the_previous_one_and_the_log() {
         file.set_len(file.metadata().unwrap().len() / 2).unwrap();
     });
     assert_eq!(truncated.await, Outcome::Intact);
-    // Nothing was purged, so even without any snapshot the log has it all.
+    // Nothing was purged, so the log is complete even without a snapshot.
     let none = outcome(&store, "both removed", |dir| {
         for name in &snapshots {
             fs::remove_file(dir.join("snapshots").join(name)).unwrap();
@@ -215,7 +215,7 @@ async fn a_purged_log_without_its_snapshots_is_lost() {
     close(opened).await;
     let newer = snapshots(store.path()).pop().unwrap();
     flip_bit(&store.path().join("snapshots").join(&newer), 70, 1);
-    let mut opened = open(store.path()).await.expect("the older one and the log behind it");
+    let mut opened = open(store.path()).await.expect("the older snapshot and the log after it suffice");
     StorageHelper::new(&mut opened.log, &mut opened.state_machine).get_initial_state().await.unwrap();
     assert_eq!(opened.fleet.borrow().index, LAST);
     close(opened).await;
@@ -287,7 +287,7 @@ fn zero_tail(path: &Path, bytes: u64) {
     file.write_all_at(&vec![0; usize::try_from(len - from).unwrap()], from).unwrap();
 }
 
-/// sled's file grows by segments; behind the last entry there are zeros that mean nothing.
+/// The file length without trailing zeros. sled's file grows by segments, so it is padded after the last entry.
 fn used_bytes(path: &Path) -> u64 {
     let bytes = fs::read(path).unwrap();
     bytes.iter().rposition(|byte| *byte != 0).unwrap() as u64 + 1

@@ -1,6 +1,6 @@
-//! The directory and the disk below it: whose it is, whether there is room, and what happens when there is none.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
-#![allow(clippy::print_stdout, reason = "a test may speak")]
+//! The data directory and its disk: identity, locking, free space, and a full disk.
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+#![allow(clippy::print_stdout, reason = "tests may print")]
 
 #[allow(unused_imports, reason = "all tests here are async so far")]
 #[macro_use(test)]
@@ -89,11 +89,11 @@ async fn each_append_is_one_observed_sync() {
     assert_eq!(syncs.iter().count(), 2);
 }
 
-/// A filesystem of 24 MiB that is unmounted again.
+/// A 24 MiB tmpfs that is unmounted on drop.
 struct SmallDisk(tempfile::TempDir);
 
 impl SmallDisk {
-    /// `None` without the right to mount.
+    /// Returns `None` without permission to mount.
     fn mount() -> Option<Self> {
         let dir = tempfile::tempdir().unwrap();
         let mounted = Command::new("mount")
@@ -131,7 +131,7 @@ async fn a_full_disk_stops_the_store_and_loses_nothing() {
     let poisoned = opened.status.poisoned();
     let filler = disk.0.path().join("filler");
     fill(&filler, 0);
-    assert!(!opened.status.has_free_space(), "the soft limit comes first");
+    assert!(!opened.status.has_free_space(), "the soft limit is reached first");
     while poisoned.borrow().is_none() {
         match opened.log.blocking_append([entry_with_size(acked + 1, 300_000)]).await {
             Ok(()) => acked += 1,
@@ -143,7 +143,7 @@ async fn a_full_disk_stops_the_store_and_loses_nothing() {
     opened.log.save_vote(&vote(3)).await.unwrap_err();
     close(opened).await;
 
-    // Still full: refused, and not mistaken for lost.
+    // The disk is still full: opening fails, but the store is not reported as lost.
     assert!(matches!(open(&dir).await.map(drop), Err(OpenError::NoSpace { .. })));
 
     std::fs::remove_file(filler).unwrap();
@@ -157,7 +157,7 @@ async fn a_full_disk_stops_the_store_and_loses_nothing() {
     append(&mut opened.log, last + 1..last + 5).await;
 }
 
-/// Takes all but `leave` bytes.
+/// Fills the disk except for `leave` bytes.
 fn fill(path: &Path, leave: u64) {
     use std::io::Write;
     let mut file = std::fs::File::create(path).unwrap();
@@ -166,7 +166,7 @@ fn fill(path: &Path, leave: u64) {
     file.set_len(len.saturating_sub(leave)).unwrap();
 }
 
-/// One of three voters is left. Its last entry was never known to be committed, and may have been acknowledged.
+/// Only one of three voters survives. Its last entry is not known to be committed, but may have been acknowledged.
 #[tokio::test]
 async fn a_survivor_recovers_the_cluster_with_its_entire_log() {
     let dir = tempfile::tempdir().unwrap();
@@ -180,7 +180,7 @@ async fn a_survivor_recovers_the_cluster_with_its_entire_log() {
     ];
     let entry =
         |(index, change)| normal(index, vec![Written { request: None, time: Timestamp(index), change }]);
-    // A member's id is the index of its entry: `n7` has number 7.
+    // A member's ID is the index of its log entry, so `n7` has ID 7.
     let at = [0, 1, 7, 8];
     let filled = (2..7).map(|index| normal(index, Vec::new()));
     let mut entries: Vec<_> = at.into_iter().zip(changes).map(entry).chain(filled).collect();
@@ -201,18 +201,21 @@ async fn a_survivor_recovers_the_cluster_with_its_entire_log() {
 
     for time in ["first", "second"] {
         let opened = open(dir.path()).await.unwrap();
-        assert!(opened.has_led, "it stands for election at once");
+        assert!(opened.has_led, "the node starts an election immediately");
         let fleet = opened.fleet.clone();
         let (network, status) = (Network::default(), opened.status.clone());
         let raft = start(opened, &network).await;
-        raft.wait(TIMEOUT).state(openraft::ServerState::Leader, "nobody is asked").await.unwrap();
+        raft.wait(TIMEOUT)
+            .state(openraft::ServerState::Leader, "the only voter becomes leader")
+            .await
+            .unwrap();
         let index = raft.metrics().borrow().last_log_index.unwrap();
         assert!(index > RECOVERY_INDEX_GAP && index < RECOVERY_INDEX_GAP + 20, "{index}");
         let fleet = fleet.borrow().clone();
         assert_eq!((&fleet.cluster.id, &fleet.cluster.formerly[..]), (&new, &[id.clone()][..]), "{time}");
         let remaining: Vec<_> = fleet.members.keys().filter(|node| fleet.member(**node).is_ok()).collect();
         assert_eq!(remaining, [&NodeId(7)]);
-        // The entry that was only in the log: it had become a member before it left.
+        // The uncommitted entry was applied too: that node became a member before it was removed.
         assert!(fleet.members.contains_key(&NodeId(8)));
         raft.shutdown().await.unwrap();
         drop((raft, network));

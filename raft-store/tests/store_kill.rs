@@ -1,8 +1,8 @@
-//! SIGKILL at any moment: what was acknowledged is there, and the store opens again.
+//! SIGKILL at any moment: acknowledged writes survive, and the store opens again.
 //!
-//! The page cache outlives the process, so this is about the order of writes and not about power.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
-#![allow(clippy::print_stdout, reason = "a test may speak")]
+//! The page cache outlives the process, so this tests the order of writes, not power loss.
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+#![allow(clippy::print_stdout, reason = "tests may print")]
 #![allow(clippy::disallowed_methods, reason = "real processes need real time")]
 
 #[macro_use(test)]
@@ -38,7 +38,7 @@ fn acknowledged_writes_survive_fifty_kills_while_writing() {
     for kill in 0..KILLS_WRITING {
         let (mut child, mut stdout) = spawn_child("child_writes_until_it_is_killed", dir.path());
         wait_for_line(&mut stdout, "writing");
-        // A prime, so that the moments are spread over the cycle of operations.
+        // The multiplier is a prime, so that the kills are spread over the cycle of operations.
         let delay = Duration::from_millis(5 + kill * 37 % 60);
         let killer = std::thread::spawn(move || {
             std::thread::park_timeout(delay);
@@ -124,7 +124,8 @@ fn child_writes_until_it_is_killed() {
         let state = opened.log.get_log_state().await.unwrap();
         let mut next = state.last_log_id.map_or(0, |last| last.index + 1);
         let committed = opened.log.read_committed().await.unwrap().map_or(0, |committed| committed.index + 1);
-        // What was appended and not committed when the kill came is now cut off or committed, as a leader would.
+        // Entries that were appended but not committed before the kill are now truncated or committed, as a leader
+        // would do.
         if next > committed && next % 2 == 0 {
             opened.log.truncate(log_id(committed)).await.unwrap();
             next = committed;
@@ -185,7 +186,7 @@ fn record_ack(acked: &mut Acked, line: &str) {
     match line.split_once(' ') {
         Some(("entry", index)) => acked.entry = Some(index.parse().unwrap()),
         Some(("term", term)) => acked.term = Some(term.parse().unwrap()),
-        // The child itself cut the log back, to before this entry.
+        // The child truncated the log from this entry on.
         Some(("cut", next)) => {
             let kept = next.parse::<u64>().unwrap().checked_sub(1);
             acked.entry = acked.entry.min(kept);
@@ -224,7 +225,7 @@ fn a_directory_in_use_by_another_process_is_rejected_with_its_pid() {
     child.kill().unwrap();
     child.wait().unwrap();
     let opened = runtime().block_on(open(dir.path()));
-    opened.expect("the lock died with its process");
+    opened.expect("the lock is released when its process dies");
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! The log and the snapshots over their whole life: reopening, purging, truncating, installing.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+//! The lifecycle of the log and of snapshots: reopening, purging, truncating and installing.
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 #[allow(unused_imports, reason = "all tests here are async so far")]
 #[macro_use(test)]
@@ -46,9 +46,9 @@ async fn raft_restores_the_committed_state_before_contacting_peers() {
     close(opened).await;
 
     let mut opened = open(dir.path()).await.unwrap();
-    assert_eq!(opened.fleet.borrow().index, 49, "what the snapshot has");
+    assert_eq!(opened.fleet.borrow().index, 49, "the index of the snapshot");
     StorageHelper::new(&mut opened.log, &mut opened.state_machine).get_initial_state().await.unwrap();
-    assert_eq!(opened.fleet.borrow().index, 89, "what was committed");
+    assert_eq!(opened.fleet.borrow().index, 89, "the commit index");
     assert_eq!(opened.fleet.borrow().digest(), digest);
 }
 
@@ -61,7 +61,7 @@ async fn a_truncated_log_stays_truncated_and_grows_again() {
     check_log(&mut opened.log, Some(39)).await;
     close(opened).await;
 
-    let mut opened = open(dir.path()).await.expect("the mark was lowered first");
+    let mut opened = open(dir.path()).await.expect("the high-water mark is lowered before truncating");
     assert_eq!(check_log(&mut opened.log, Some(39)).await.last_log_id, Some(log_id(39)));
     append(&mut opened.log, 40..45).await;
     opened.log.truncate(log_id(0)).await.unwrap();
@@ -82,13 +82,17 @@ async fn a_purged_log_keeps_the_entries_since_the_older_snapshot() {
     build_snapshot(&mut opened).await;
     opened.log.purge(log_id(50)).await.unwrap();
     let state = check_log(&mut opened.log, Some(59)).await;
-    assert_eq!(state.last_purged_log_id, Some(log_id(50)), "for Raft it is gone at once");
+    assert_eq!(state.last_purged_log_id, Some(log_id(50)), "Raft sees the purge immediately");
     write(&mut opened, 60..70).await;
     close(opened).await;
 
     let mut opened = open(dir.path()).await.unwrap();
     let state = check_log(&mut opened.log, Some(69)).await;
-    assert_eq!(state.last_purged_log_id, Some(log_id(29)), "on disk only up to the older snapshot");
+    assert_eq!(
+        state.last_purged_log_id,
+        Some(log_id(29)),
+        "the disk is purged only up to the older snapshot"
+    );
 }
 
 #[tokio::test]
@@ -118,7 +122,11 @@ async fn a_read_for_replication_is_bounded_in_bytes_and_never_empty() {
         assert_eq!(entries.len(), count, "from {start}");
         assert_eq!(entries[0].log_id, log_id(start));
     }
-    assert_eq!(opened.log.try_get_log_entries(0..7).await.unwrap().len(), 7, "for applying, all of it");
+    assert_eq!(
+        opened.log.try_get_log_entries(0..7).await.unwrap().len(),
+        7,
+        "reads for applying are unbounded"
+    );
     // sled puts values of 16 KiB and more into files that it never syncs.
     assert_eq!(dir.path().join("log/blobs").read_dir().unwrap().count(), 0);
 }
@@ -151,7 +159,7 @@ async fn an_installed_snapshot_replaces_all_previous_state() {
     build_snapshot(&mut follower).await;
     install(&mut leader, &mut follower).await;
     assert_eq!(*follower.fleet.borrow(), expected);
-    // What openraft does next. Nothing of the old log may be needed, and the new one begins after 79.
+    // openraft purges next. The old log must not be needed, and the new log starts after entry 79.
     follower.log.purge(log_id(79)).await.unwrap();
     append(&mut follower.log, 80..90).await;
     close(follower).await;
@@ -167,15 +175,15 @@ async fn a_purge_waits_for_the_snapshot_that_it_relies_on() {
     let dir = tempfile::tempdir().unwrap();
     let mut opened = create(dir.path()).await;
     write(&mut opened, 0..10).await;
-    // openraft asks for this while the snapshot up to 99 is still being written.
+    // openraft requests this purge while the snapshot up to 99 is still being written.
     opened.log.purge(log_id(99)).await.unwrap();
     assert_eq!(opened.log.get_log_state().await.unwrap().last_log_id, Some(log_id(99)));
     let mut log = opened.log.clone();
     let early = tokio::time::timeout(std::time::Duration::from_millis(50), log.blocking_append([entry(100)]));
-    early.await.expect_err("nothing may be written beyond a hole");
+    early.await.expect_err("nothing may be written after a gap");
     close_with(opened, log).await;
 
-    let mut opened = open(dir.path()).await.expect("the snapshot never came, and nothing is missing");
+    let mut opened = open(dir.path()).await.expect("the snapshot never arrived, so nothing was purged");
     assert_eq!(check_log(&mut opened.log, Some(9)).await.last_log_id, Some(log_id(9)));
 }
 
@@ -296,7 +304,11 @@ async fn a_node_that_is_far_behind_gets_the_snapshot_in_chunks_and_then_the_log(
     write(40..50).await;
     let applied = leader.metrics().borrow().last_applied.unwrap().index;
     learner.wait(TIMEOUT).applied_index(Some(applied), "caught up").await.unwrap();
-    assert_eq!(learner.metrics().borrow().snapshot.unwrap().index, applied - 11, "not entry by entry");
+    assert_eq!(
+        learner.metrics().borrow().snapshot.unwrap().index,
+        applied - 11,
+        "the learner installed the snapshot"
+    );
     assert_eq!(fleet.borrow().digest(), expected.borrow().digest());
 
     learner.shutdown().await.unwrap();
@@ -318,7 +330,8 @@ enum Damage {
     WrongMeta,
 }
 
-/// From entry 2 on, where a real cluster begins: ids come from the index, and the first node has 1.
+/// Adds members starting at entry 2, where a real cluster begins. IDs come from the log index, except that the first
+/// node has ID 1.
 async fn apply_members(opened: &mut OpenedStore, names: &[&str]) {
     write(opened, 0..2).await;
     let init = Change::InitCluster {
@@ -344,7 +357,7 @@ async fn snapshot_bytes(opened: &mut OpenedStore) -> (SnapshotMeta, Vec<u8>) {
     (snapshot.meta, bytes)
 }
 
-/// In chunks, through a file of the receiver.
+/// Installs a snapshot of `from` on `to`, writing it in chunks to the receiver's file.
 async fn install(from: &mut OpenedStore, to: &mut OpenedStore) {
     let (meta, bytes) = snapshot_bytes(from).await;
     let mut file = to.state_machine.begin_receiving_snapshot().await.unwrap();

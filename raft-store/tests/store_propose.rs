@@ -1,5 +1,5 @@
 //! The proposer in front of a real Raft and a real store.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 #[allow(unused_imports, reason = "all tests here are async so far")]
 #[macro_use(test)]
@@ -27,7 +27,7 @@ use self::store_support::*;
 
 mod store_support;
 
-/// A cluster of one, with a count of the syncs of its log.
+/// A single-node cluster that counts the fsyncs of its log.
 struct Node {
     raft: Raft,
     proposer: Proposer,

@@ -1,4 +1,4 @@
-//! The clients: closed loops, and an open one whose latency counts from when a request was due.
+//! Load-generating clients: closed-loop, or open-loop with latency measured from each request's scheduled start.
 
 use std::{
     collections::VecDeque,
@@ -13,47 +13,47 @@ use socket2::SockRef;
 
 use crate::harness::HUGE;
 
-/// Handshakes at once while connections are opened to be kept: fewer than any backlog.
+/// Limit on concurrent handshakes while opening persistent connections; below any listen backlog.
 const CONCURRENT_CONNECTS_MAX: usize = 200;
-/// As in recv(2): the bytes are dropped inside the kernel, which costs this side next to nothing.
+/// Flag of recv(2) that discards the bytes in the kernel, so receiving costs the client almost nothing.
 const MSG_TRUNC: i32 = 0x20;
 const DISCARD_BYTES: usize = 1 << 20;
 const UPGRADE: &str = "Connection: upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
     Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
 const PING: [u8; 64] = *b"0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 
-/// What to send, to whom, how fast.
+/// The destination, type and rate of a load.
 #[derive(Clone, Debug)]
 pub(crate) struct Load {
     pub(crate) address: SocketAddr,
     pub(crate) exchange: Exchange,
     pub(crate) clients: usize,
-    /// Requests due per second, over all clients; `None`: each goes on as soon as it can.
+    /// Request rate over all clients. `None` is a closed loop: each client sends as soon as it has its response.
     pub(crate) per_second: Option<f64>,
-    /// It leaves the CPU to others while nothing is due.
+    /// Whether the event loop sleeps briefly between polls instead of spinning.
     pub(crate) yields_cpu: bool,
 }
 
-/// What one operation is.
+/// The type of operation that a client repeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Exchange {
-    /// A GET on a connection that is kept.
+    /// A GET on a keep-alive connection.
     Get(&'static str),
     /// A GET on a new connection, which the server closes.
     GetOnce,
-    /// A PUT of 1 MiB on a connection that is kept.
+    /// A PUT of 1 MiB on a keep-alive connection.
     Put,
-    /// The handshake of a WebSocket.
+    /// A WebSocket handshake.
     WebSocket,
-    /// 64 bytes there and back.
+    /// A 64-byte echo round trip.
     Ping,
-    /// Connect, 64 bytes there and back, close.
+    /// Connect, one 64-byte echo round trip, close.
     Connect,
-    /// Receive for ever.
+    /// Receive an endless stream.
     Bulk,
 }
 
-/// What came of it.
+/// Counters and latencies of one load run.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LoadResult {
     pub(crate) operations: u64,
@@ -66,7 +66,7 @@ pub(crate) struct LoadResult {
 }
 
 impl LoadResult {
-    /// `share` of all operations took no longer.
+    /// Returns the latency in microseconds at a quantile between 0 and 1.
     pub(crate) fn quantile(&self, fraction: f64) -> f64 {
         let last = self.latencies_us.len().saturating_sub(1);
         #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, clippy::cast_precision_loss)]
@@ -83,7 +83,7 @@ pub(crate) struct Clients {
     request: Vec<u8>,
     start: Instant,
     started: u64,
-    /// Every client does one operation and then stays as it is.
+    /// Whether each client performs one operation and then stays idle.
     pub(crate) is_one_shot: bool,
     result: LoadResult,
     scratch: Vec<u8>,
@@ -98,7 +98,7 @@ struct Client {
     /// Bytes of the request that are still to be sent.
     unsent: usize,
     head: Vec<u8>,
-    /// Bytes that are still to come; `None` until the head of a response has told.
+    /// Bytes still to be received; `None` until the response head has been parsed.
     remaining: Option<usize>,
 }
 
@@ -108,7 +108,7 @@ enum State {
     Free,
     Connecting,
     Waiting,
-    /// Has the whole response, and waits for the server's close.
+    /// The response is complete, and the client waits for the server to close.
     Closing,
 }
 
@@ -141,7 +141,7 @@ impl Clients {
         }
     }
 
-    /// Begins what is due and has a client free for it.
+    /// Starts the operations that are due, as long as there are free clients.
     pub(crate) fn start_due(&mut self, registry: &Registry) {
         loop {
             let now = Instant::now();
@@ -161,7 +161,7 @@ impl Clients {
         }
     }
 
-    /// From now on, on the connections that are open, `per_second` requests over all of them, each in its turn.
+    /// Resets the counters and sends `per_second` requests in total, round robin over the open connections.
     pub(crate) fn resume_at_rate(&mut self, per_second: f64) {
         (self.is_one_shot, self.load.per_second) = (false, Some(per_second));
         (self.start, self.started, self.result) = (Instant::now(), 0, LoadResult::default());
@@ -182,7 +182,7 @@ impl Clients {
         self.result
     }
 
-    /// The kernel has news of one client.
+    /// Handles a readiness event for one client.
     pub(crate) fn handle_event(&mut self, token: usize, event: &Event, registry: &Registry) {
         let id = token - self.first_token;
         if self.clients.get(id).is_none_or(|client| client.stream.is_none()) {
@@ -226,7 +226,7 @@ impl Clients {
 
     fn send(&mut self, id: usize) -> io::Result<()> {
         let client = &mut self.clients[id];
-        let stream = client.stream.as_mut().expect("it is connected");
+        let stream = client.stream.as_mut().expect("the client is connected");
         if client.state == State::Connecting
             && let Some(error) = stream.take_error()?
         {
@@ -244,7 +244,7 @@ impl Clients {
 
     fn send_rest(&mut self, id: usize) -> io::Result<()> {
         let client = &mut self.clients[id];
-        let stream = client.stream.as_mut().expect("it is connected");
+        let stream = client.stream.as_mut().expect("the client is connected");
         while client.unsent > 0 {
             let sent = match stream.write(&self.request[self.request.len() - client.unsent..]) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
@@ -256,10 +256,10 @@ impl Clients {
         Ok(())
     }
 
-    /// Whether the operation has ended.
+    /// Reads the available bytes. Returns whether the operation is complete.
     fn receive(&mut self, id: usize) -> io::Result<bool> {
         let client = &mut self.clients[id];
-        let stream = client.stream.as_mut().expect("it is connected");
+        let stream = client.stream.as_mut().expect("the client is connected");
         let mut received = 0;
         loop {
             let is_body = !matches!(self.load.exchange, Exchange::Ping | Exchange::Connect);
@@ -279,17 +279,17 @@ impl Clients {
             match (client.state, n) {
                 (State::Closing, 0) => return Ok(true),
                 (State::Free, 0) => {
-                    // A server may close what is idle; the next request connects again.
+                    // A server may close an idle connection; the next request reconnects.
                     client.stream = None;
                     return Ok(false);
                 }
                 (_, 0) => return Err(io::Error::other("closed before the end of a response")),
-                (State::Closing | State::Free, _) => return Err(io::Error::other("bytes nobody asked for")),
+                (State::Closing | State::Free, _) => return Err(io::Error::other("unexpected data")),
                 (State::Connecting | State::Waiting, _) => {}
             }
             if self.load.exchange == Exchange::Bulk {
                 received += n;
-                // The kernel says so again only when more arrives, and it always does.
+                // Edge-triggered: the next event needs new data, but the source never stops sending.
                 if received > 4 * DISCARD_BYTES {
                     return Ok(false);
                 }
@@ -302,12 +302,12 @@ impl Clients {
                     None => continue,
                 },
             };
-            let remaining = client.remaining.expect("known by now");
+            let remaining = client.remaining.expect("the response head has been parsed");
             if !is_body && self.scratch[..n] != PING[PING.len() - remaining..][..n.min(remaining)] {
-                return Err(io::Error::other("an echo of other bytes"));
+                return Err(io::Error::other("echo does not match the request"));
             }
             let remaining =
-                remaining.checked_sub(body).ok_or_else(|| io::Error::other("more than a response"))?;
+                remaining.checked_sub(body).ok_or_else(|| io::Error::other("response too long"))?;
             client.remaining = Some(remaining);
             if remaining == 0 {
                 if self.load.exchange == Exchange::GetOnce {
@@ -323,7 +323,7 @@ impl Clients {
         let now = Instant::now();
         let client = &mut self.clients[id];
         client.state = State::Free;
-        let due = client.due.take().expect("it was begun");
+        let due = client.due.take().expect("the operation was started");
         if matches!(self.load.exchange, Exchange::GetOnce | Exchange::Connect) {
             client.stream = None;
         }
@@ -348,8 +348,8 @@ impl Clients {
     }
 }
 
-/// Takes in a piece of a response. Once the head is whole, `left` is the length of the body and the answer how many
-/// bytes of it were in the piece.
+/// Appends a chunk of a response to `buffer`. Once the head is complete, sets `remaining` to the body length and
+/// returns the number of body bytes in the chunk.
 fn parse_response(
     buffer: &mut Vec<u8>,
     remaining: &mut Option<usize>,
@@ -368,6 +368,6 @@ fn parse_response(
     let mut headers = head.lines().filter_map(|line| line.split_once(": "));
     let length = headers.rfind(|(name, _)| name.eq_ignore_ascii_case("content-length"));
     let length = length.and_then(|(_, length)| length.parse().ok());
-    *remaining = Some(length.ok_or_else(|| io::Error::other("a response without a length"))?);
+    *remaining = Some(length.ok_or_else(|| io::Error::other("response has no Content-Length"))?);
     Ok(Some(buffer.len() - end - 4))
 }

@@ -1,4 +1,4 @@
-//! What compression costs next to nginx, and what it saves. Levels differ between libraries: compare rows of equal size.
+//! CPU cost and ratio of compression, compared with nginx. Levels differ between libraries, so compare rows of equal size.
 //!
 //!     cargo bench -p flotilla-chaos-tests --bench proxies -- compression
 

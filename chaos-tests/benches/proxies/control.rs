@@ -1,8 +1,8 @@
-//! Whether the control plane moves the latency of traffic: three real nodes, a steady load through one of them, and
-//! meanwhile elections, changes, and an apply of very many apps.
+//! Measures whether control plane activity affects traffic latency: three real nodes and a steady load through one of
+//! them, during elections, app changes and an apply of thousands of apps.
 //!
-//! Latency counts from when a request was due, so a node that stands still for a moment shows, also to requests that
-//! could not even begin.
+//! Latency is measured from each request's scheduled start, so a brief stall of the node also counts against the
+//! requests that it delayed (no coordinated omission).
 
 use std::{
     fmt::Write as _,
@@ -28,22 +28,22 @@ use crate::{
     targets,
 };
 
-/// Through node 1, which carries all of the traffic and a third of the apps.
+/// Request rate through node 1, which receives all of the traffic and runs a third of the apps.
 const PER_SECOND: f64 = 4_000.0;
 const CLIENTS: usize = 64;
-/// With that of the traffic as many as a region may have. Each on one node only, so that the ports of a third of them are open on each: a port takes a node two
-/// descriptors per worker.
+/// Together with the app under load, the maximum for a region. Each app has one replica, so that a node opens only a
+/// third of the ports: a port costs two file descriptors per worker.
 const APPS: usize = 9_999;
-/// The run fails if they do not all serve after this long.
+/// The run fails unless all apps are serving within this time.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(240);
-/// The priority of the load among the threads of the nodes: nearly the least nice.
+/// Nice value of the load generator, which competes with the nodes' threads: nearly the highest priority.
 const LOAD_NICENESS: i32 = -15;
-/// The default of a node. A silent leader is replaced after eight of them.
+/// The default Raft heartbeat interval. An unresponsive leader is replaced after eight intervals.
 const HEARTBEAT_MS: u32 = 500;
 const ELECTIONS: usize = 5;
 const CHANGES: usize = 30;
 
-/// What happens besides traffic.
+/// What the control plane does during a measurement.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Activity {
     Idle,
@@ -59,14 +59,14 @@ pub(crate) fn run(program: &'static str, seconds: f64) -> ExitCode {
     let (outbox, results) = mpsc::channel::<String>();
     let is_done = Arc::new(AtomicBool::new(false));
     let done = Arc::clone(&is_done);
-    // Nodes die with the thread that started them, so this one lives as long as they are needed.
+    // Nodes are killed when the thread that spawned them exits, so this thread lives as long as they are needed.
     let fleet = thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(run_fleet(program, &targets.http, &inbox, &outbox, &done));
     });
-    // Clients and targets would have machines of their own; here they would wait for the nodes, and seem slow.
+    // In production, clients and targets have their own machines. Here, competing for CPU would inflate the latency.
     if let Err(error) = rustix::process::setpriority_process(None, LOAD_NICENESS) {
-        println!("The load waits its turn among the nodes, which shows in what follows: {error}");
+        println!("failed to raise the load generator's priority, so latencies will be higher: {error}");
     }
     let traffic = wait_for_result(&mut harness, &is_done, &results);
     let load = Load {
@@ -91,7 +91,7 @@ pub(crate) fn run(program: &'static str, seconds: f64) -> ExitCode {
         });
         println!(
             "| {} | {} | {:.0} | {:.0} | {:.0} | {:.0} | {} |",
-            results.recv().expect("the fleet has done its part"),
+            results.recv().expect("the fleet thread reports each activity"),
             result.operations,
             result.quantile(0.5),
             result.quantile(0.99),
@@ -112,7 +112,7 @@ fn wait_for_result(harness: &mut Harness, is_done: &AtomicBool, results: &mpsc::
     results.recv().unwrap()
 }
 
-/// The fleet's side: starts it, says where the traffic goes, then does what it is asked to.
+/// Starts the fleet, sends the address of the app to `outbox`, and then runs each activity received on `inbox`.
 async fn run_fleet(
     program: &str,
     targets: &[SocketAddr],
@@ -139,7 +139,7 @@ async fn run_fleet(
     fleet.apply(&spec::app("web", "\"http:8080\"", targets, "")).await.assert_exit(0);
     outbox.send(fleet.node(0).port(8080).to_string()).unwrap();
     done.store(true, SeqCst);
-    // Between two events nothing in here has to go on by itself.
+    // Blocking is fine: no task on this runtime needs to run between activities.
     while let Ok(activity) = inbox.recv() {
         let description = match activity {
             Activity::Idle => "nothing".to_owned(),
@@ -152,7 +152,7 @@ async fn run_fleet(
     }
 }
 
-/// Makes whoever leads fall silent, except the node with the traffic: that one loses its followers instead.
+/// Forces elections by pausing the leader. If the node under load is the leader, its followers are paused instead.
 async fn elections(fleet: &TestFleet) -> String {
     for _ in 0..ELECTIONS {
         let leader = fleet.leader().await;

@@ -1,8 +1,8 @@
-//! What a DNS query costs, next to nginx's stream module: `dnsperf` asks two dnsmasq through each of them.
+//! CPU cost of a DNS query, compared with nginx's stream module: `dnsperf` queries two dnsmasq servers through each proxy.
 //!
 //!     cargo bench -p flotilla-chaos-tests --bench proxies -- dns
 //!
-//! The proxies take turns on CPU 0; who asks and who answers has the others.
+//! The proxies run one after the other on CPU 0; `dnsperf` and dnsmasq run on CPU 1.
 
 use std::{
     fs,
@@ -15,7 +15,7 @@ use std::{
 
 use crate::proxy::{FLOTILLA, cpu_seconds, is_installed, with_children};
 
-/// Clients of `dnsperf`, each with a port of its own.
+/// Number of `dnsperf` clients, each with its own source port.
 const CLIENTS: &str = "50";
 const NAMES: [&str; 2] = ["flotilla", "nginx"];
 
@@ -39,7 +39,7 @@ impl Drop for Process {
     }
 }
 
-/// What one run of `dnsperf` has seen.
+/// Query counts of one `dnsperf` run.
 struct DnsperfResult {
     completed: f64,
     lost: f64,
@@ -76,7 +76,7 @@ pub(crate) fn run(rounds: usize, seconds: f64) -> ExitCode {
             let proxy = Process::start("0", program, arguments);
             let start = Instant::now();
             while run_dnsperf(&names, listen, 0.2).completed == 0.0 {
-                assert!(start.elapsed() < Duration::from_secs(20), "{} does not answer", NAMES[index]);
+                assert!(start.elapsed() < Duration::from_secs(20), "{} does not respond", NAMES[index]);
                 sleep(Duration::from_millis(50));
             }
             let before = cpu_seconds(&with_children(proxy.0.id()));
@@ -93,7 +93,7 @@ pub(crate) fn run(rounds: usize, seconds: f64) -> ExitCode {
     for ((name, median), lost) in NAMES.iter().zip(medians).zip(lost) {
         println!("{name}: {median:.0} queries per CPU second, {lost} lost");
     }
-    println!("CPU of a query, next to nginx: {:.2}", medians[1] / medians[0]);
+    println!("CPU per query, relative to nginx: {:.2}", medians[1] / medians[0]);
     ExitCode::SUCCESS
 }
 

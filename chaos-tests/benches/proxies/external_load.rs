@@ -1,4 +1,4 @@
-//! Load generators of others, for what ours does not speak.
+//! Runs external load generators, for protocols that the built-in client does not support.
 
 use std::{
     io::Read,
@@ -8,12 +8,12 @@ use std::{
 
 use crate::{client::LoadResult, harness::Harness};
 
-/// `wrk`, 64 connections over TLS.
+/// Runs `wrk` with 64 TLS connections.
 pub(crate) fn wrk_tls(harness: &mut Harness, port: u16, duration: Duration) -> LoadResult {
     wrk(harness, &format!("https://127.0.0.1:{port}/"), 64, duration)
 }
 
-/// `wrk` counts what it got and what failed. It takes whole seconds only.
+/// Runs `wrk` and parses its request count, errors and p99. The duration is rounded to whole seconds.
 pub(crate) fn wrk(harness: &mut Harness, url: &str, connections: usize, duration: Duration) -> LoadResult {
     let seconds = duration.as_secs().max(1);
     let mut command = Command::new("wrk");
@@ -26,7 +26,7 @@ pub(crate) fn wrk(harness: &mut Harness, url: &str, connections: usize, duration
     let failed = stdout.lines().find(|line| line.contains("Socket errors") || line.contains("Non-2xx"));
     let p99 = stdout.lines().find_map(|line| line.trim().strip_prefix("99%")).and_then(parse_micros);
     LoadResult {
-        operations: number(" requests in ").unwrap_or_else(|| panic!("wrk said {stdout}")),
+        operations: number(" requests in ").unwrap_or_else(|| panic!("unexpected wrk output: {stdout}")),
         failed: u64::from(failed.is_some()),
         first_error: failed.map(str::to_owned),
         seconds: elapsed,
@@ -35,7 +35,7 @@ pub(crate) fn wrk(harness: &mut Harness, url: &str, connections: usize, duration
     }
 }
 
-/// `1.23ms` and the like.
+/// Parses a duration such as `1.23ms` into microseconds.
 fn parse_micros(text: &str) -> Option<u32> {
     let text = text.trim();
     let (number, unit) = text.split_at(text.find(|c: char| c.is_alphabetic())?);
@@ -48,7 +48,7 @@ fn parse_micros(text: &str) -> Option<u32> {
     Some((number.parse::<f64>().ok()? * factor) as u32)
 }
 
-/// `h2load`, with these options.
+/// Runs `h2load` with the given options.
 pub(crate) fn h2load(harness: &mut Harness, url: &str, options: &[&str], run: Duration) -> LoadResult {
     let mut command = Command::new("h2load");
     let duration = format!("{}ms", run.as_millis());
@@ -64,7 +64,7 @@ pub(crate) fn h2load(harness: &mut Harness, url: &str, options: &[&str], run: Du
     let bodies = stdout.split_once(") data").and_then(|(before, _)| before.rsplit('(').next()?.parse().ok());
     LoadResult {
         operations: count(" succeeded"),
-        bytes: bodies.unwrap_or_else(|| panic!("h2load said {stdout}")),
+        bytes: bodies.unwrap_or_else(|| panic!("unexpected h2load output: {stdout}")),
         failed,
         first_error: (failed > 0).then(|| line.to_owned()),
         seconds: elapsed,
@@ -72,7 +72,7 @@ pub(crate) fn h2load(harness: &mut Harness, url: &str, options: &[&str], run: Du
     }
 }
 
-/// `openssl s_time`: one connection after the other, each with a full handshake and one request.
+/// Runs `openssl s_time`: sequential connections, each with a full handshake and one request.
 pub(crate) fn handshakes(harness: &mut Harness, port: u16, duration: Duration) -> LoadResult {
     let mut command = Command::new("openssl");
     let (address, seconds) = (format!("127.0.0.1:{port}"), duration.as_secs().max(1).to_string());
@@ -80,13 +80,13 @@ pub(crate) fn handshakes(harness: &mut Harness, port: u16, duration: Duration) -
     let (stdout, seconds) = run_to_completion(harness, &mut command);
     let count = stdout.lines().find_map(|line| line.split_once(" connections in ")?.0.parse().ok());
     LoadResult {
-        operations: count.unwrap_or_else(|| panic!("openssl said {stdout}")),
+        operations: count.unwrap_or_else(|| panic!("unexpected openssl output: {stdout}")),
         seconds,
         ..LoadResult::default()
     }
 }
 
-/// `hey`, so many requests over so many connections: how the thesis measured.
+/// Runs `hey` with a fixed number of requests and connections, for the `thesis` experiment.
 pub(crate) fn hey(harness: &mut Harness, url: &str, requests: u64, connections: usize) -> LoadResult {
     let mut command = Command::new("hey");
     command.args(["-n", &requests.to_string(), "-c", &connections.to_string(), url]);
@@ -101,20 +101,20 @@ pub(crate) fn hey(harness: &mut Harness, url: &str, requests: u64, connections: 
     LoadResult {
         operations: ok,
         failed: requests - ok,
-        first_error: (ok != requests).then(|| "not every answer was 200".to_owned()),
+        first_error: (ok != requests).then(|| "not every response had status 200".to_owned()),
         seconds,
         latencies_us: micros.into_iter().collect(),
         ..LoadResult::default()
     }
 }
 
-/// Serves the targets until the program has ended.
+/// Runs the command and serves the targets until it exits. Returns its stdout and the elapsed seconds.
 fn run_to_completion(harness: &mut Harness, command: &mut Command) -> (String, f64) {
     let start = Instant::now();
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
-    // All of them say less than a pipe holds before they end.
+    // The output of each of these tools fits in the pipe buffer, so it can be read after the exit.
     harness.serve_until(|| child.try_wait().unwrap().is_some());
     let mut stdout = String::new();
-    child.stdout.take().expect("it is piped").read_to_string(&mut stdout).unwrap();
+    child.stdout.take().expect("stdout is piped").read_to_string(&mut stdout).unwrap();
     (stdout, start.elapsed().as_secs_f64())
 }

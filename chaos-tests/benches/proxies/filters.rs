@@ -1,4 +1,5 @@
-//! What a filter costs, next to the same one in Envoy: requests through each proxy with and without it.
+//! CPU cost of a WebAssembly filter, compared with the same filter in Envoy: requests through each proxy with and
+//! without it.
 //!
 //!     cargo bench -p flotilla-chaos-tests --bench proxies -- filters
 
@@ -21,7 +22,7 @@ use crate::{
     single_port::{SinglePortSetup, typed_config},
 };
 
-/// It reads and changes a few fields of every request and response.
+/// A filter that reads and edits a few headers of every request and response.
 const FILTER: &str = "headers.wasm";
 const CLIENTS: usize = 64;
 
@@ -42,7 +43,7 @@ pub(crate) fn run(rounds: usize, seconds: f64) -> ExitCode {
     let module = modules.join(FILTER);
     let mut harness = Harness::new();
     let targets = harness.start_targets(TargetKind::Http, 3);
-    // By peer: without the filter, with it.
+    // For each proxy: without and with the filter.
     let mut micros = [(); 2].map(|()| [Vec::new(), Vec::new()]);
     for round in 0..rounds {
         for offset in 0..4 {
@@ -63,7 +64,7 @@ pub(crate) fn run(rounds: usize, seconds: f64) -> ExitCode {
     let [[_, ours], [_, theirs]] = costs;
     let [for_ours, for_theirs] = costs.map(|[without, with]| with - without);
     println!(
-        "next to Envoy: {:.2} for a request, {:.2} for the filter alone",
+        "relative to Envoy: {:.2} per request, {:.2} for the filter alone",
         ours / theirs,
         for_ours / for_theirs
     );

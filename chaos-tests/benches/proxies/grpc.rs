@@ -1,4 +1,4 @@
-//! HTTP/2 on both sides of a proxy: plain requests, calls and streams of gRPC, and the memory of streams that wait.
+//! HTTP/2 on both sides of a proxy: plain requests, unary and streaming gRPC calls, and the memory of idle streams.
 //!
 //!     cargo bench -p flotilla-chaos-tests --bench proxies -- grpc
 
@@ -23,14 +23,14 @@ use crate::{
     single_port::{SinglePortSetup, typed_config},
 };
 
-/// A message of 11 bytes behind the prefix of gRPC.
+/// An 11-byte message with its gRPC length prefix.
 const MESSAGE: Bytes = Bytes::from_static(b"\0\0\0\0\x0b\x0a\x09a message");
 const CONNECTIONS: usize = 8;
 const STREAMS: usize = 32;
 const IDLE_CLIENTS: usize = 40;
 const IDLE_STREAMS: usize = 100;
 const WARM_UP: Duration = Duration::from_millis(300);
-/// How long a proxy gets to give back the memory that it does not need.
+/// How long a proxy is given to release unused memory.
 const SETTLE_TIME: Duration = Duration::from_secs(4);
 
 struct ProxyUnderTest {
@@ -54,14 +54,14 @@ const PROXIES: [ProxyUnderTest; 4] = [
     ProxyUnderTest { name: "envoy", version_command: &["envoy", "--version"], start: envoy },
 ];
 
-/// What one operation is.
+/// The type of operation that a client repeats.
 #[derive(Clone, Copy)]
 enum Workload {
     Get,
     Unary,
-    /// A message there and back on a stream that stays open.
+    /// A message round trip on a stream that stays open.
     Message,
-    /// A whole request, whose answer stays open after its first message.
+    /// A server-streaming call: the request is complete, and the response stays open after its first message.
     Watch,
 }
 
@@ -103,7 +103,7 @@ pub(crate) async fn run(rounds: usize, seconds: f64) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Returns the microseconds of CPU that an operation takes the proxy.
+/// Returns the proxy's CPU time per operation, in microseconds.
 async fn drive(running: &RunningProxy, workload: Workload, duration: Duration) -> f64 {
     let (before, deadline) = (running.cpu_seconds(), Instant::now() + duration);
     let mut streams = JoinSet::new();
@@ -140,7 +140,7 @@ async fn repeat(client: SendRequest<Bytes>, workload: Workload, deadline: Instan
     operations
 }
 
-/// Returns the memory of a client whose streams have had one message each.
+/// Returns the proxy's memory per client connection, after each stream has exchanged one message.
 async fn idle_kib(running: &RunningProxy) -> f64 {
     let hold = async || {
         let (client, mut streams) = (connect(running).await, Vec::new());
@@ -149,7 +149,7 @@ async fn idle_kib(running: &RunningProxy) -> f64 {
         }
         streams
     };
-    // What the first client makes the proxy allocate once is not counted.
+    // One-time allocations caused by the first client are not counted.
     let mut held = vec![hold().await];
     let before = running.memory_kib();
     for _ in 0..IDLE_CLIENTS {
@@ -168,7 +168,7 @@ async fn connect(running: &RunningProxy) -> SendRequest<Bytes> {
     client
 }
 
-/// Begins a stream, and reads the first message of its answer.
+/// Opens a stream and reads the first message of the response.
 async fn open_stream(client: &SendRequest<Bytes>, workload: Workload) -> (SendStream<Bytes>, RecvStream) {
     let call = |name| {
         Request::post(format!("http://bench.test/bench.Echo/{name}"))
@@ -197,13 +197,13 @@ async fn open_stream(client: &SendRequest<Bytes>, workload: Workload) -> (SendSt
 async fn receive(response_body: &mut RecvStream) {
     let mut remaining = &MESSAGE[..];
     while !remaining.is_empty() {
-        let chunk = response_body.data().await.expect("a whole message").unwrap();
+        let chunk = response_body.data().await.expect("the message is complete").unwrap();
         response_body.flow_control().release_capacity(chunk.len()).unwrap();
-        remaining = remaining.strip_prefix(&*chunk).expect("the message that was sent");
+        remaining = remaining.strip_prefix(&*chunk).expect("the echo matches the message");
     }
 }
 
-/// Starts a target, which ends with the runtime.
+/// Starts a target that serves until the runtime shuts down.
 async fn start_target() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();

@@ -1,8 +1,8 @@
-//! Everything around a proxy in one thread: the targets behind it and the clients before it.
+//! The benchmark harness: a single thread that runs both the clients and the targets of a proxy.
 //!
-//! One thread, because it shares one core with nobody: a client that spins for its next request then takes
-//! time from no target, and a request costs this side fewer wake-ups than it costs the proxy, so the proxy
-//! is what is measured. Nothing is repeated; what fails is counted.
+//! With one thread on a dedicated core, a client that spins until its next request takes no time from a target. A
+//! request also costs the harness fewer wake-ups than it costs the proxy, so the proxy is the bottleneck. Failed
+//! operations are counted and never retried.
 
 use std::{
     collections::BTreeMap,
@@ -19,11 +19,11 @@ use mio::{
 
 use crate::client::{Clients, Load, LoadResult};
 
-/// Tokens of clients begin here; below are the targets.
+/// The first mio token of the clients. Lower tokens belong to the targets.
 const FIRST_CLIENT_TOKEN: usize = 1 << 30;
-/// Bytes a source writes before others get their turn.
+/// Bytes that a target connection writes before it yields to the others.
 const WRITE_BUDGET_BYTES: usize = 1 << 20;
-/// A hundredth of the latencies that are of interest where a load naps.
+/// How long a load that yields the CPU sleeps between polls: a hundredth of the latencies that it measures.
 const YIELD_INTERVAL: Duration = Duration::from_micros(30);
 pub(crate) const LARGE: usize = 64 * 1024;
 pub(crate) const HUGE: usize = 1024 * 1024;
@@ -31,14 +31,14 @@ const SWITCHING_PROTOCOLS: &[u8] =
     b"HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\
     Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\n";
 
-/// What a target does.
+/// The behaviour of a target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TargetKind {
     /// `/` = 11 bytes, `/64k`, `/1m`, `/page` = a text, `/ws` = a WebSocket. A PUT has a body of [`HUGE`] bytes.
     Http,
-    /// Sends back what it gets.
+    /// Echoes what it receives.
     Echo,
-    /// Sends for ever.
+    /// Sends an endless stream.
     Source,
 }
 
@@ -46,7 +46,7 @@ pub(crate) struct Harness {
     poll: Poll,
     slots: BTreeMap<usize, Slot>,
     last_token: usize,
-    /// Had its turn, and has more to do.
+    /// Tokens of connections that used up their write budget and have more to send.
     ready_queue: Vec<usize>,
     responses: Responses,
     scratch: Vec<u8>,
@@ -71,9 +71,9 @@ struct Connection {
     stream: TcpStream,
     target: TargetKind,
     head: Vec<u8>,
-    /// Bytes of an upload that are still to come.
+    /// Bytes of the request body that are still to be received.
     upload_remaining: usize,
-    /// What is being sent, and how much of it is.
+    /// The response being sent, and the number of bytes already written.
     sending: Option<(Rc<[u8]>, usize)>,
 }
 
@@ -122,7 +122,7 @@ impl Harness {
             .collect()
     }
 
-    /// Runs `load` for so long. Operations under way at the end are dropped.
+    /// Runs `load` for `duration`. Operations in flight at the end are dropped.
     pub(crate) fn drive(&mut self, load: &Load, duration: Duration) -> LoadResult {
         let start = Instant::now();
         self.drive_until(load, || start.elapsed() >= duration)
@@ -132,7 +132,7 @@ impl Harness {
         self.drive_clients(Clients::new(load, FIRST_CLIENT_TOKEN), should_stop)
     }
 
-    /// The same with clients that were there before.
+    /// Runs existing clients until `should_stop` returns true.
     pub(crate) fn drive_clients(
         &mut self,
         mut clients: Clients,
@@ -141,8 +141,8 @@ impl Harness {
         let start = Instant::now();
         while !should_stop() {
             clients.start_due(self.poll.registry());
-            // A millisecond, the resolution of a poll, is too coarse for a load with a rate: it spins, or
-            // where the CPU is not its own, naps.
+            // The poll timeout has a resolution of a millisecond, too coarse for a fixed-rate load. Such a load spins,
+            // or sleeps briefly if it shares its CPU.
             let wait =
                 if clients.load.per_second.is_some() { Duration::ZERO } else { Duration::from_millis(20) };
             if clients.load.yields_cpu {
@@ -153,20 +153,20 @@ impl Harness {
         clients.finish(start.elapsed())
     }
 
-    /// Opens the connections of `load`, has each do one operation, and keeps them.
+    /// Opens the connections of `load`, performs one operation on each, and keeps them open.
     pub(crate) fn open(&mut self, load: &Load) -> Clients {
         let mut clients = Clients::new(load, FIRST_CLIENT_TOKEN);
         clients.is_one_shot = true;
         let start = Instant::now();
         while !clients.is_done() {
-            assert!(start.elapsed() < Duration::from_secs(60), "{} do not finish", clients.unfinished());
+            assert!(start.elapsed() < Duration::from_secs(60), "{} clients timed out", clients.unfinished());
             clients.start_due(self.poll.registry());
             self.poll_once(Duration::from_millis(100), Some(&mut clients));
         }
         clients
     }
 
-    /// Serves the targets until `is_over`, which is asked some hundred times a second.
+    /// Serves the targets until `should_stop` returns true. It is called a few hundred times per second.
     pub(crate) fn serve_until(&mut self, mut should_stop: impl FnMut() -> bool) {
         while !should_stop() {
             self.poll_once(Duration::from_millis(5), None);
@@ -211,7 +211,7 @@ impl Harness {
                 match connection.serve(&self.responses, &mut self.scratch) {
                     Ok(Progress::Blocked) => {}
                     Ok(Progress::Yielded) => self.ready_queue.push(token),
-                    // A proxy may end a connection as it likes.
+                    // A proxy may close or reset a connection at any time.
                     Ok(Progress::Closed) | Err(_) => drop(self.slots.remove(&token)),
                 }
             }
@@ -275,7 +275,7 @@ impl Connection {
         }
     }
 
-    /// Takes in a piece of a request, and returns the answer once the request is whole.
+    /// Consumes a chunk of a request, and returns the response once the request is complete.
     fn receive_request<'a>(&mut self, chunk: &[u8], responses: &'a Responses) -> Option<&'a Rc<[u8]>> {
         if self.upload_remaining > 0 {
             self.upload_remaining -= chunk.len();

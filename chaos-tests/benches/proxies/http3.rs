@@ -1,7 +1,8 @@
-//! What HTTP/3 costs, next to Caddy and Envoy: new connections, each with one request, and requests on connections that
-//! are kept. Each is counted per second of CPU that the proxy used, and ours is compared with theirs in each round.
+//! CPU cost of HTTP/3, compared with Caddy and Envoy: new connections with one request each, and requests on open
+//! connections. Both are counted per CPU second of the proxy, and Flotilla's ratio to each other proxy is computed per
+//! round.
 //!
-//! The clients are one thread of quinn and the `h3` crate, the targets another; both share CPU 1.
+//! The clients (quinn and the `h3` crate) run on one thread and the targets on another; both share CPU 1.
 
 use std::{
     fs,
@@ -33,7 +34,7 @@ use crate::{
     ratio::median,
 };
 
-/// Connections at once, and requests at once on each that is kept.
+/// Concurrent connections, and concurrent requests on each open connection.
 const CONNECTIONS: usize = 16;
 const REQUESTS: usize = 8;
 
@@ -90,7 +91,7 @@ pub(crate) fn run(rounds: usize, seconds: f64) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Starts the targets on a thread of their own, which ends with the program.
+/// Starts the targets on their own thread, which runs until the process exits.
 fn targets() -> Vec<SocketAddr> {
     let (sender, receiver) = mpsc::channel();
     thread::spawn(move || {
@@ -101,7 +102,7 @@ fn targets() -> Vec<SocketAddr> {
     receiver.recv().unwrap()
 }
 
-/// Lets clients work for `run`. Returns how many operations a second of the proxy's CPU was enough for.
+/// Runs the load for `duration`. Returns the operations per CPU second of the proxy.
 async fn measure(
     running: &RunningProxy,
     duration: Duration,
@@ -117,7 +118,7 @@ async fn measure(
     let cpu = running.cpu_seconds() - before;
     #[allow(clippy::cast_precision_loss)]
     let count = count.load(Relaxed) as f64;
-    assert!(count > 0.0, "nothing was answered");
+    assert!(count > 0.0, "no response was received");
     count / cpu
 }
 
@@ -148,7 +149,7 @@ async fn request_load(endpoint: &Endpoint, address: SocketAddr, stop: &AtomicBoo
     join_all((0..CONNECTIONS).map(|_| client())).await;
 }
 
-/// A connection that carries requests, driven until it is dropped.
+/// An HTTP/3 client connection, driven until it is dropped.
 struct Client {
     send: h3::client::SendRequest<h3_quinn::OpenStreams, Bytes>,
     _driver: tokio::task::JoinSet<()>,
@@ -171,7 +172,7 @@ async fn get(client: &Client) {
     while stream.recv_data().await.unwrap().is_some() {}
 }
 
-/// Waits until the proxy answers.
+/// Waits until the proxy responds.
 async fn wait_until_ready(endpoint: &Endpoint, address: SocketAddr, name: &str) {
     let start = Instant::now();
     loop {
@@ -179,7 +180,7 @@ async fn wait_until_ready(endpoint: &Endpoint, address: SocketAddr, name: &str) 
         if let Ok(Ok(connection)) = tokio::time::timeout(Duration::from_secs(1), connecting).await {
             return get(&open(connection).await).await;
         }
-        assert!(start.elapsed() < Duration::from_secs(20), "{name} does not answer");
+        assert!(start.elapsed() < Duration::from_secs(20), "{name} does not respond");
     }
 }
 
@@ -192,7 +193,7 @@ fn endpoint() -> Endpoint {
         .with_custom_certificate_verifier(Arc::new(InsecureVerifier(provider)))
         .with_no_client_auth();
     config.alpn_protocols = vec![b"h3".to_vec()];
-    // Whole handshakes are measured.
+    // Measure full handshakes.
     config.resumption = rustls::client::Resumption::disabled();
     let mut endpoint = Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
     let config = QuicClientConfig::try_from(config).unwrap();
@@ -200,7 +201,7 @@ fn endpoint() -> Endpoint {
     endpoint
 }
 
-/// Believes every certificate: who answers is known, and the proxies are measured, not the client.
+/// Accepts every certificate: the server is known, and the benchmark measures the proxy, not the client.
 #[derive(Debug)]
 struct InsecureVerifier(Arc<CryptoProvider>);
 
@@ -265,7 +266,7 @@ fn caddy(directory: &Path, port: u16, targets: &[SocketAddr]) -> Command {
     );
     let file = directory.join("Caddyfile");
     fs::write(&file, config).unwrap();
-    // One thread runs its code, as with the others.
+    // One thread, like the other proxies.
     let mut command = Command::new("env");
     command.args(["GOMAXPROCS=1", "caddy", "run", "--adapter", "caddyfile", "--config"]).arg(file);
     command

@@ -1,18 +1,19 @@
-//! What work costs, next to nginx and HAProxy where they are installed.
+//! Measures the CPU and memory cost of workloads, compared with nginx and HAProxy if they are installed.
 //!
 //!     cargo bench -p flotilla-chaos-tests --bench proxies                    # every row, seven rounds
-//!     cargo bench -p flotilla-chaos-tests --bench proxies -- l4-ping h1-64   # these rows
+//!     cargo bench -p flotilla-chaos-tests --bench proxies -- l4-ping h1-64   # only these rows
 //!     cargo bench -p flotilla-chaos-tests --bench proxies -- --peers flotilla,logging h1-64   # what access logs cost
-//!     cargo bench -p flotilla-chaos-tests --bench proxies -- --save FILE     # keep the ratios
-//!     cargo bench -p flotilla-chaos-tests --bench proxies -- --check FILE    # fails where one surely got worse by 5 %
+//!     cargo bench -p flotilla-chaos-tests --bench proxies -- --save FILE     # save the ratios as a baseline
+//!     cargo bench -p flotilla-chaos-tests --bench proxies -- --check FILE    # fail on a significant 5 % regression
 //!     cargo bench -p flotilla-chaos-tests --bench proxies -- thesis|workers|control|http3|dns|filters|grpc|compression
 //!
-//! Every proxy gets one worker on CPU 0; this program, which is targets and clients in one thread, has CPU 1. The
-//! proxies take turns, and what is compared is the median over the rounds of ours divided by theirs: a machine that
-//! is busy elsewhere moves both. Rates are not compared, they tell as much about the load; `--verbose` prints
-//! them, with the share of a CPU the proxy had (a figure near 1 means that the load was not the limit).
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a benchmark prints")]
-#![allow(clippy::unwrap_used, reason = "a benchmark that fails stops")]
+//! Every proxy has one worker on CPU 0. This program runs the targets and clients in one thread on CPU 1. The proxies
+//! are measured alternately, and the result is the median over the rounds of Flotilla's value divided by the other
+//! proxy's, so background load affects both sides. Rates are not compared, because they depend as much on the load
+//! generator. `--verbose` prints them with the proxy's CPU utilization (a value near 1 means that the load generator
+//! was not the bottleneck).
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a benchmark prints its results")]
+#![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 #![allow(clippy::disallowed_methods, reason = "it measures real time, and waits for other programs")]
 
 use std::{
@@ -48,35 +49,35 @@ use self::{
     row::{Capacity, ROWS, Row},
 };
 
-/// Set in the copy of this program that is pinned.
+/// Environment variable that is set once this program has re-executed itself pinned to a CPU.
 const PINNED_VARIABLE: &str = "FLOTILLA_BENCH_PINNED";
 
-/// Rounds of rows that need a proxy of their own: memory does not vary as time does.
+/// Number of rounds for rows that need a fresh proxy process. Memory varies much less than CPU time.
 const FRESH_ROUNDS: usize = 3;
-/// Turns after which the proxies are started anew, so that no figure is the luck of one process.
+/// Number of runs after which the proxies are restarted, so that no result depends on a single process.
 const RUNS_PER_PROCESS: usize = 8;
 
 #[derive(Debug, clap::Parser)]
 struct Args {
     /// Rows to measure, by name, or one of the experiments thesis, workers, control, http3, dns, filters, grpc,
-    /// compression; none: all rows
+    /// compression; by default all rows
     rows: Vec<String>,
     #[arg(long, default_value_t = 7)]
     rounds: usize,
-    /// How long each measurement takes
+    /// Duration of each measurement
     #[arg(long, default_value_t = 1.0)]
     seconds: f64,
-    /// Only these
+    /// Measure only these proxies
     #[arg(long, value_delimiter = ',')]
     peers: Vec<String>,
     #[arg(long, value_name = "FILE", conflicts_with = "check")]
     save: Option<PathBuf>,
     #[arg(long, value_name = "FILE")]
     check: Option<PathBuf>,
-    /// Every measurement as it comes
+    /// Print each measurement as it completes
     #[arg(short, long)]
     verbose: bool,
-    /// What cargo says to every benchmark
+    /// Passed by cargo to every benchmark
     #[arg(long, hide = true)]
     bench: bool,
 }
@@ -109,7 +110,7 @@ fn main() -> ExitCode {
     let unknown: Vec<_> = args.rows.iter().filter(|name| ROWS.iter().all(|row| row.name != **name)).collect();
     if !unknown.is_empty() {
         let known: Vec<_> = ROWS.iter().map(|row| row.name).collect();
-        eprintln!("no row {unknown:?}; there are {}", known.join(", "));
+        eprintln!("unknown rows {unknown:?}; valid rows are {}", known.join(", "));
         return ExitCode::FAILURE;
     }
     let capabilities = Capabilities::detect();
@@ -134,15 +135,15 @@ fn main() -> ExitCode {
     let noise = NoiseMonitor::start();
     let mut results = bench.measure(&rows, args.rounds);
     results.print(&rows);
-    println!("other programs used {:.2} CPUs meanwhile; above 0.15 the machine was not quiet", noise.cpus());
+    println!("other programs used {:.2} CPUs meanwhile; above 0.15 the results are noisy", noise.cpus());
     match (&args.save, &args.check) {
         (Some(file), _) => results.save(file),
         (None, Some(file)) => {
             let baseline = ratio::read_baseline(file);
             let worse = results.regressions(&baseline);
             if !worse.is_empty() {
-                // A busy machine makes rows look worse by chance: only what stays worse is.
-                println!("again, twice as long: {}", worse.join(", "));
+                // Noise can make a row look worse by chance, so a regression must be reproduced.
+                println!("measuring again with twice the rounds: {}", worse.join(", "));
                 let is_worse =
                     |row: &&&Row| worse.iter().any(|name| name.split([' ', '/']).next() == Some(row.name));
                 let rows: Vec<&Row> = rows.iter().filter(is_worse).copied().collect();
@@ -180,7 +181,7 @@ impl<'a> Bench<'a> {
         Bench { harness, targets, capabilities, proxies, duration, verbose: args.verbose, capacity: None }
     }
 
-    /// Peers in turn, and nobody is always the first.
+    /// Measures the proxies alternately, rotating which one runs first.
     fn measure(&mut self, rows: &[&Row], rounds: usize) -> Results {
         let names: Vec<_> = self.proxies.iter().map(|proxy| proxy.name).collect();
         let mut results = Results::new(names);
@@ -222,7 +223,7 @@ impl<'a> Bench<'a> {
         )
     }
 
-    /// What the slowest can do, twice tried: the same rate for all.
+    /// Returns the throughput of the slowest proxy, best of two runs, so that all can be loaded at the same rate.
     fn capacity(&mut self) -> Capacity {
         let mut slowest = Capacity { http: f64::MAX, echo: f64::MAX };
         for proxy in 0..self.proxies.len() {
@@ -234,7 +235,10 @@ impl<'a> Bench<'a> {
             }
             slowest = Capacity { http: slowest.http.min(best.http), echo: slowest.echo.min(best.echo) };
         }
-        println!("requests per second everybody can do: {:.0} HTTP, {:.0} TCP", slowest.http, slowest.echo);
+        println!(
+            "requests per second of the slowest proxy: {:.0} HTTP, {:.0} TCP",
+            slowest.http, slowest.echo
+        );
         slowest
     }
 }

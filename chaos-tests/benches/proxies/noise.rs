@@ -1,8 +1,8 @@
-//! What else ran on the machine meanwhile.
+//! Measures the CPU usage of other processes during the benchmark.
 
 use std::{fs, time::Instant};
 
-/// Ticks per second in `/proc`, the same on every Linux a program can see (proc(5)).
+/// `USER_HZ`, the unit of CPU times in `/proc`. User space sees the same value on every Linux system (proc(5)).
 const TICKS_PER_SECOND: f64 = 100.0;
 
 pub(crate) struct NoiseMonitor {
@@ -16,14 +16,14 @@ impl NoiseMonitor {
         NoiseMonitor { since: Instant::now(), busy: busy_seconds(), own: own_seconds() }
     }
 
-    /// CPUs that programs other than this one, and those that it started and saw end, have used since.
+    /// Average number of CPUs used since the start, excluding this process and the children that it has waited for.
     pub(crate) fn cpus(&self) -> f64 {
         let others = (busy_seconds() - self.busy) - (own_seconds() - self.own);
         (others / self.since.elapsed().as_secs_f64()).max(0.0)
     }
 }
 
-/// Seconds that all CPUs were busy: user, nice, system, irq, softirq.
+/// Total busy time of all CPUs in seconds: user, nice, system, irq and softirq.
 fn busy_seconds() -> f64 {
     let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
     let ticks = stat.lines().next().unwrap_or_default().split_whitespace().skip(1);
@@ -33,7 +33,7 @@ fn busy_seconds() -> f64 {
 
 fn own_seconds() -> f64 {
     let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    // After the name, which may contain anything; utime is field 14, the times of children follow.
+    // Skip the command name, which may contain anything. utime is field 14; stime and the children's times follow.
     let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
     fields.skip(11).take(4).filter_map(|ticks| ticks.parse::<f64>().ok()).sum::<f64>() / TICKS_PER_SECOND
 }

@@ -1,7 +1,7 @@
-//! The proxies under test: how each is told to do the same, and what it used meanwhile.
+//! Configures the proxies under test equivalently, starts them, and measures their resource usage.
 //!
-//! One worker on CPU 0, three targets behind each listener, a choice between two of them at random by load,
-//! connections to targets kept, splice where it is offered.
+//! Each has one worker on CPU 0, three targets per listener, power-of-two-choices load balancing, upstream keep-alive,
+//! and splice where it is supported.
 
 use std::{
     fs,
@@ -18,20 +18,20 @@ use crate::harness::Harness;
 pub(crate) const FLOTILLA: &str = env!("CARGO_BIN_EXE_flotilla-under-test");
 /// Another build to compare with, found on the `PATH`.
 pub(crate) const BEFORE: &str = "flotilla-before";
-/// How nginx passes a request on: on a connection that is kept, and without files for bodies.
+/// nginx directives that proxy a request over keep-alive connections, without buffering bodies in temporary files.
 pub(crate) const NGINX_PASS: &str =
     "proxy_pass http://app; proxy_http_version 1.1; proxy_set_header Connection \"\";
     proxy_buffer_size 8k; proxy_buffers 8 32k; proxy_busy_buffers_size 128k; proxy_max_temp_file_size 0;
     proxy_request_buffering off; client_body_buffer_size 128k; client_max_body_size 0;";
 
-/// Where the targets of each kind are.
+/// Addresses of the targets of each kind.
 pub(crate) struct Targets {
     pub(crate) http: Vec<SocketAddr>,
     pub(crate) echo: Vec<SocketAddr>,
     pub(crate) source: Vec<SocketAddr>,
 }
 
-/// Where the proxy listens. The last two only where it can.
+/// Listening ports of the proxy. `h2c` and `tls` are open only if `Capabilities` has them.
 #[derive(Default)]
 pub(crate) struct Ports {
     pub(crate) http: u16,
@@ -41,7 +41,7 @@ pub(crate) struct Ports {
     pub(crate) tls: u16,
 }
 
-/// Everything a configuration is made of.
+/// The inputs from which a proxy's configuration is generated.
 pub(crate) struct ProxySettings<'a> {
     pub(crate) directory: &'a Path,
     pub(crate) targets: &'a Targets,
@@ -50,7 +50,7 @@ pub(crate) struct ProxySettings<'a> {
     pub(crate) capabilities: Capabilities,
 }
 
-/// What this build of ours and this machine can do; a peer is not asked for more than we are.
+/// Optional protocols that both this Flotilla build and the installed tools support. All proxies get the same ones.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Capabilities {
     pub(crate) h2c: bool,
@@ -60,14 +60,14 @@ pub(crate) struct Capabilities {
 #[derive(Clone, Copy)]
 pub(crate) struct ProxyUnderTest {
     pub(crate) name: &'static str,
-    /// Found, or there is nothing to compare with.
+    /// A command that shows whether the proxy is installed; if not, the proxy is skipped.
     pub(crate) version_command: &'static [&'static str],
-    /// Whether it is measured without being named.
+    /// Whether the proxy is measured when `--peers` is not given.
     pub(crate) is_default: bool,
     start: fn(&ProxySettings<'_>) -> Command,
 }
 
-/// We are the first.
+/// Flotilla must be first.
 pub(crate) const PROXIES: [ProxyUnderTest; 5] = [
     ProxyUnderTest {
         name: "flotilla",
@@ -81,7 +81,7 @@ pub(crate) const PROXIES: [ProxyUnderTest; 5] = [
         is_default: false,
         start: before,
     },
-    // Ours, which writes a line of JSON for each request and session to a file.
+    // Flotilla with a JSON access log file, one line per request or session.
     ProxyUnderTest {
         name: "logging",
         version_command: &[FLOTILLA, "--version"],
@@ -105,7 +105,7 @@ impl Capabilities {
 }
 
 pub(crate) fn is_installed(command: &[&str]) -> bool {
-    // `wrk -v` ends with 1: that it started is enough.
+    // `wrk -v` exits with 1, so only check that the program starts.
     quiet(Command::new(command[0]).args(&command[1..])).status().is_ok()
 }
 
@@ -115,7 +115,7 @@ fn quiet(command: &mut Command) -> Command {
     quiet
 }
 
-/// A proxy that serves. Killed when dropped.
+/// A running proxy process. Killed when dropped.
 pub(crate) struct RunningProxy {
     process: Child,
     pub(crate) ports: Ports,
@@ -123,7 +123,7 @@ pub(crate) struct RunningProxy {
 }
 
 impl RunningProxy {
-    /// `cpus` as taskset has it; `None`: wherever the kernel likes.
+    /// Starts a proxy and waits until it listens. `cpus` is a CPU list for taskset; `None` allows all CPUs.
     pub(crate) fn start(
         proxy: &ProxyUnderTest,
         harness: &mut Harness,
@@ -148,11 +148,11 @@ impl RunningProxy {
         pending.extend(capabilities.h2c.then_some(running.ports.h2c));
         pending.extend(capabilities.tls.then_some(running.ports.tls));
         harness.serve_until(|| {
-            assert!(start.elapsed() < Duration::from_secs(20), "{} does not listen", proxy.name);
+            assert!(start.elapsed() < Duration::from_secs(20), "{} is not listening", proxy.name);
             pending.retain(|port| TcpStream::connect(("127.0.0.1", *port)).is_err());
             pending.is_empty()
         });
-        // What it begins with is over: first checks, worker processes.
+        // Let startup work finish: first health checks, forking of worker processes.
         harness.serve_for(Duration::from_millis(300));
         running
     }
@@ -172,12 +172,12 @@ impl RunningProxy {
         with_children(self.process.id())
     }
 
-    /// Seconds on a CPU so far, user and system, all threads and children.
+    /// User and system CPU time so far, in seconds, of all threads and child processes.
     pub(crate) fn cpu_seconds(&self) -> f64 {
         cpu_seconds(&self.pids())
     }
 
-    /// Seconds on a CPU so far of each thread that has used any, by its name.
+    /// Name and CPU time so far, in seconds, of each thread.
     pub(crate) fn cpu_seconds_by_thread(&self) -> Vec<(String, f64)> {
         let mut threads = Vec::new();
         for pid in self.pids() {
@@ -192,7 +192,7 @@ impl RunningProxy {
         threads
     }
 
-    /// Its share of the memory that it has written to. Pages of files do not count: the kernel drops them when it likes.
+    /// Proportional anonymous memory (`Pss_Anon`). File-backed pages are excluded, because the kernel may evict them.
     pub(crate) fn memory_kib(&self) -> f64 {
         let pss = |pid: u32| -> Option<f64> {
             let smaps = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).ok()?;
@@ -203,13 +203,13 @@ impl RunningProxy {
     }
 }
 
-/// A process and its children.
+/// Returns the ids of a process and its direct children.
 pub(crate) fn with_children(pid: u32) -> Vec<u32> {
     let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
     children.split_whitespace().filter_map(|pid| pid.parse().ok()).chain([pid]).collect()
 }
 
-/// Seconds that these processes were on a CPU so far, user and system, all threads.
+/// User and system CPU time so far, in seconds, of all threads of these processes.
 pub(crate) fn cpu_seconds(pids: &[u32]) -> f64 {
     let mut nanos = 0;
     for pid in pids {
@@ -225,7 +225,7 @@ pub(crate) fn cpu_seconds(pids: &[u32]) -> f64 {
 impl Drop for RunningProxy {
     fn drop(&mut self) {
         for pid in self.pids() {
-            // It may have ended by itself, which the next measurement would have shown.
+            // The process may have exited already, which a measurement would have detected.
             let _ended = Command::new("kill").args(["-9", &pid.to_string()]).output();
         }
         let _status = self.process.wait();
@@ -302,7 +302,7 @@ fn before(settings: &ProxySettings<'_>) -> Command {
     command
 }
 
-/// What [`flotilla`] serves, from a file that asks for access logs as well.
+/// Serves the same apps as [`flotilla`], from a spec file that also enables access logs.
 fn logging(settings: &ProxySettings<'_>) -> Command {
     let ProxySettings { directory, targets, ports, workers, capabilities } = settings;
     let [cert, key] = ["cert.pem", "key.pem"].map(|name| directory.join(name));
@@ -375,7 +375,7 @@ fn nginx_servers(targets: &[SocketAddr]) -> String {
     targets.iter().map(|target| format!("server {target}; ")).collect()
 }
 
-/// nginx with one HTTP `server`, to which `targets` are known as `app`, and the sections in `more`.
+/// Configures nginx with one HTTP `server` block, `targets` as the upstream `app`, and the extra sections in `more`.
 pub(crate) fn nginx_with(
     directory: &Path,
     workers: usize,
@@ -386,7 +386,7 @@ pub(crate) fn nginx_with(
     let (dir, http) = (directory.display(), nginx_servers(targets));
     let temporary =
         ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|kind| format!("{kind}_temp_path {dir};"));
-    // Debian builds the stream module apart.
+    // Debian ships the stream module as a dynamic module.
     let module = "/usr/lib/nginx/modules/ngx_stream_module.so";
     let module = if Path::new(module).exists() { format!("load_module {module};") } else { String::new() };
     let config = format!(
@@ -444,7 +444,7 @@ pub(crate) fn haproxy_servers(targets: &[SocketAddr]) -> String {
     targets.iter().enumerate().map(|(n, target)| format!(" server s{n} {target}\n")).collect()
 }
 
-/// HAProxy with the sections in `apps`.
+/// Configures HAProxy with the proxy sections in `apps`.
 pub(crate) fn haproxy_with(directory: &Path, workers: usize, apps: &str) -> Command {
     let config = format!(
         "global\n nbthread {workers}\n maxconn 9700\n maxpipes 64\n ssl-default-bind-options ssl-min-ver TLSv1.3\n\

@@ -1,4 +1,4 @@
-//! The figures of all rounds, as a table and as ratios that can be kept and compared.
+//! Collects the results of all rounds, prints them as a table, and saves or checks the ratios.
 
 use std::{collections::BTreeMap, fs, path::Path};
 
@@ -6,10 +6,10 @@ use flotilla_chaos_tests::estimate::Estimate;
 
 use crate::row::{Measurement, Row};
 
-/// By how much a ratio may exceed its baseline, beyond what chance explains.
+/// The factor by which a ratio may exceed its baseline, in addition to the confidence intervals.
 const TOLERANCE: f64 = 1.05;
 
-/// Per row and peer one figure a round; the first peer is us.
+/// One sample per round for each row and proxy. The first proxy is Flotilla.
 pub(crate) struct Results {
     proxies: Vec<&'static str>,
     by_row: BTreeMap<String, Vec<Vec<f64>>>,
@@ -42,7 +42,7 @@ impl Results {
         }
     }
 
-    /// Medians in Markdown, the best in bold, and behind each peer ours divided by its.
+    /// Prints a Markdown table of the medians, with the best in bold, and Flotilla's ratio to each other proxy.
     pub(crate) fn print(&self, rows: &[&Row]) {
         let headings = self.proxies.iter().map(|proxy| format!(" {proxy} |")).collect::<String>();
         let ratios = self.proxies[1..].iter().map(|proxy| format!(" ours / {proxy} |")).collect::<String>();
@@ -71,14 +71,14 @@ impl Results {
         }
     }
 
-    /// `row/peer`.
+    /// Returns the ratio for a name of the form `row/proxy`.
     pub(crate) fn ratio(&self, name: &str) -> Option<Estimate> {
         let (row, proxy) = name.split_once('/')?;
         let proxy = self.proxies.iter().position(|known| *known == proxy)?;
         self.by_row.contains_key(row).then(|| self.ratio_to(row, proxy))
     }
 
-    /// The median over the rounds: what disturbs one round moves both sides of it.
+    /// Returns the median of the per-round ratios, because noise in a round affects both proxies.
     fn ratio_to(&self, row: &str, proxy: usize) -> Estimate {
         let samples = &self.by_row[row];
         let ratios: Vec<f64> =
@@ -93,13 +93,13 @@ impl Results {
 
     pub(crate) fn save(&self, file: &Path) {
         let line = |name: String| {
-            let Estimate { median, low, high } = self.ratio(&name).expect("it has that name");
+            let Estimate { median, low, high } = self.ratio(&name).expect("every listed name has a ratio");
             format!("{name}\t{median:.3}\t{low:.3}\t{high:.3}\n")
         };
         fs::write(file, self.names().into_iter().map(line).collect::<String>()).unwrap();
     }
 
-    /// Which of ours got worse; what the baseline does not have is said and passes.
+    /// Returns the names of the ratios that have regressed. Those missing from the baseline are printed, and pass.
     pub(crate) fn regressions(&self, baseline: &BTreeMap<String, Estimate>) -> Vec<String> {
         let is_worse = |name: &String| match baseline.get(name) {
             Some(known) => self.ratio(name).is_some_and(|ratio| ratio.exceeds(*known, TOLERANCE)),
@@ -112,7 +112,7 @@ impl Results {
     }
 }
 
-/// Reads lines of a name, a ratio and its bounds, with tabs between them. A ratio without bounds is taken as exact.
+/// Reads tab-separated lines with a name, a ratio and its bounds. A ratio without bounds is treated as exact.
 pub(crate) fn read_baseline(file: &Path) -> BTreeMap<String, Estimate> {
     let text = fs::read_to_string(file).unwrap();
     let lines = text.lines().filter_map(|line| line.split_once('\t'));

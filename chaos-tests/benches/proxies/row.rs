@@ -1,4 +1,4 @@
-//! The rows of the table: what is done, and which figure of it counts.
+//! The rows of the result table: each has a workload and a metric.
 
 use std::{
     fmt,
@@ -14,38 +14,38 @@ use crate::{
 };
 
 const WARM_UP: Duration = Duration::from_millis(300);
-/// The load at which tails are compared, as a share of what every proxy can do.
+/// The load at which tail latencies are compared, as a fraction of the slowest proxy's capacity.
 const TAIL_LOAD: f64 = 0.6;
-/// Clients that ask once a second, each longer after its last answer than Flotilla keeps a task for it.
+/// Number of clients that send one request per second, which is longer than Flotilla keeps a task for an idle connection.
 const SLOW_CLIENTS: usize = 2_000;
-/// Idle connections: at L4 each takes a proxy two descriptors, and this program two as well.
+/// Number of idle connections. At L4, each costs two file descriptors in the proxy and two in this program.
 const IDLE_CLIENTS: usize = 4_000;
-/// Their proxy serves others meanwhile, so many at a time, and gives back what it does not need.
+/// Number of active clients that the proxy serves while it holds the idle connections and releases unused memory.
 const BACKGROUND_CLIENTS: usize = 50;
 const SETTLE_ROUNDS: usize = 4;
 const GIB: f64 = (1u64 << 30) as f64;
 
 pub(crate) struct Row {
     pub(crate) name: &'static str,
-    /// As the README says it.
+    /// The description printed in the table.
     pub(crate) description: &'static str,
     workload: Workload,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Workload {
-    /// CPU seconds per 100,000 operations, flat out.
+    /// CPU seconds per 100,000 operations, at maximum throughput.
     Operations(Exchange, usize),
-    /// The same, of clients that ask once a second.
+    /// CPU seconds per 100,000 operations, with clients that send one request per second.
     Slow(Exchange),
     /// CPU seconds per GiB.
     Bytes(Exchange, usize),
-    /// The same as [`Workload::Operations`], by a program of others.
+    /// Like [`Workload::Operations`], over TLS with `wrk` as the client.
     Tls,
     Handshakes,
-    /// The same, with these options of `h2load`.
+    /// CPU seconds per 100,000 requests, from `h2load` with these options.
     H2c([&'static str; 2]),
-    /// Microseconds from when a request was due, at 60 % of what everybody can do.
+    /// Microseconds from a request's scheduled start, at 60 % of the slowest proxy's capacity.
     TailLatency(Exchange, usize),
     /// KiB per idle connection.
     IdleMemory(Exchange),
@@ -65,7 +65,7 @@ pub(crate) const ROWS: [Row; 20] = [
     ),
     row(
         "h1-slow",
-        "HTTP/1.1, 2,000 connections of a request per second, per 100,000",
+        "HTTP/1.1, 2,000 connections with one request per second each, per 100,000",
         Workload::Slow(Exchange::Get("/")),
     ),
     row("h1-64k", "HTTP/1.1, 64 KiB bodies, per GiB", Workload::Bytes(Exchange::Get("/64k"), 32)),
@@ -73,11 +73,11 @@ pub(crate) const ROWS: [Row; 20] = [
     row("h1-put", "HTTP/1.1, 1 MiB uploads, per GiB", Workload::Bytes(Exchange::Put, 8)),
     row("tls-new", "TLS 1.3, a full handshake per request, per 100,000", Workload::Handshakes),
     row("tls-64", "TLS 1.3, HTTP/1.1 keep-alive, 64 connections, per 100,000", Workload::Tls),
-    row("h2c", "HTTP/2 clear, 8 connections of 32 streams, per 100,000", Workload::H2c(["-c8", "-m32"])),
+    row("h2c", "HTTP/2 cleartext, 8 connections of 32 streams, per 100,000", Workload::H2c(["-c8", "-m32"])),
     row("h2c-100", "the same, 100 connections of one stream", Workload::H2c(["-c100", "-m1"])),
     row(
         "l4-ping",
-        "TCP, 64 B back and forth, 64 connections, per 100,000",
+        "TCP, 64 B ping-pong, 64 connections, per 100,000",
         Workload::Operations(Exchange::Ping, 64),
     ),
     row("l4-connect", "TCP, connect, echo, close, per 100,000", Workload::Operations(Exchange::Connect, 64)),
@@ -94,20 +94,20 @@ const fn row(name: &'static str, description: &'static str, workload: Workload) 
     Row { name, description, workload }
 }
 
-/// Requests per second flat out.
+/// Maximum throughput, in requests per second.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Capacity {
     pub(crate) http: f64,
     pub(crate) echo: f64,
 }
 
-/// One measurement.
+/// The result of one run of a row against one proxy.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Measurement {
-    /// What counts, with what is added to the name of the row.
+    /// The measured values, each with a suffix for the row name.
     pub(crate) values: Vec<(&'static str, f64)>,
     rate: f64,
-    /// CPUs the proxy used.
+    /// Average number of CPUs that the proxy used.
     cpus: f64,
     pub(crate) failed: u64,
     first_error: Option<String>,
@@ -130,13 +130,13 @@ impl Row {
         matches!(self.workload, Workload::TailLatency(..))
     }
 
-    /// Memory is compared in a proxy that has done nothing else.
+    /// Memory is measured in a process that has run no other workload.
     pub(crate) fn needs_fresh_proxy(&self) -> bool {
         matches!(self.workload, Workload::IdleMemory(_))
     }
 
-    /// Into how many bursts a round is cut. The speed of a virtual machine changes within seconds, so peers take turns as
-    /// often as the load allows.
+    /// Number of bursts into which a round is split. The speed of a virtual machine changes within seconds, so the
+    /// proxies alternate as often as the workload allows.
     pub(crate) fn bursts(&self) -> u8 {
         match self.workload {
             Workload::Operations(..) | Workload::Bytes(..) | Workload::H2c(_) => 4,
@@ -148,7 +148,7 @@ impl Row {
         }
     }
 
-    /// How many turns each peer gets in so many rounds. Memory hardly varies, and tails vary most.
+    /// Number of runs per proxy for this many rounds. Memory hardly varies, and tail latency varies most.
     pub(crate) fn runs(&self, rounds: usize) -> usize {
         match self.workload {
             Workload::IdleMemory(_) => rounds.min(crate::FRESH_ROUNDS),
@@ -161,7 +161,7 @@ impl Row {
         }
     }
 
-    /// Digits behind the point that say something.
+    /// Number of decimal places to print.
     pub(crate) fn digits(&self) -> usize {
         if self.needs_capacity() { 0 } else { 2 }
     }
@@ -201,7 +201,7 @@ impl Row {
                 })
             }
             Workload::TailLatency(exchange, clients) => {
-                let capacity = capacity.expect("it was measured before the first round");
+                let capacity = capacity.expect("capacity is measured before the first round");
                 let rate = if exchange == Exchange::Ping { capacity.echo } else { capacity.http } * TAIL_LOAD;
                 let load = load(running, exchange, clients, Some(rate));
                 let (result, cpu) = drive(harness, running, &load, duration);
@@ -243,7 +243,7 @@ pub(crate) fn load(
     }
 }
 
-/// After a warm-up. With it, the CPU seconds the proxy took.
+/// Runs the load after a warm-up. Returns the result and the CPU seconds that the proxy used.
 pub(crate) fn drive(
     harness: &mut Harness,
     running: &RunningProxy,
@@ -299,7 +299,7 @@ fn measure_idle_memory(harness: &mut Harness, running: &RunningProxy, exchange: 
         }
         running.memory_kib()
     };
-    // What the first connections make the proxy allocate once is not theirs, nor what it gives back of its start.
+    // Exclude one-time allocations caused by the first connections, and startup memory that is released later.
     drop(harness.open(&load(running, exchange, BACKGROUND_CLIENTS, None)));
     let before = settled_kib(harness);
     let clients = harness.open(&load(running, exchange, IDLE_CLIENTS, None));

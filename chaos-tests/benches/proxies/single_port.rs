@@ -1,4 +1,4 @@
-//! A proxy with one HTTP port and one worker, for experiments that need settings of their own.
+//! A proxy with one HTTP port and one worker, for experiments that need custom settings.
 
 use std::{
     fs,
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::proxy::{FLOTILLA, RunningProxy, free_port, haproxy_servers, haproxy_with, nginx_with};
 
-/// Where a proxy keeps its files, listens and forwards to.
+/// The working directory, listening port and targets of a proxy.
 #[derive(Clone, Copy)]
 pub(crate) struct SinglePortSetup<'a> {
     pub(crate) directory: &'a Path,
@@ -32,13 +32,13 @@ impl SinglePortSetup<'_> {
         running.ports.http = port;
         let start = Instant::now();
         while TcpStream::connect(("127.0.0.1", port)).is_err() {
-            assert!(start.elapsed() < Duration::from_secs(20), "{command:?} does not listen");
+            assert!(start.elapsed() < Duration::from_secs(20), "{command:?} is not listening");
             std::thread::sleep(Duration::from_millis(10));
         }
         running
     }
 
-    /// `more`: further lines of the app's spec.
+    /// Configures Flotilla. `more` is appended to the app spec.
     pub(crate) fn flotilla(&self, more: &str) -> Command {
         let SinglePortSetup { directory, port, targets } = *self;
         let targets: Vec<_> = targets.iter().map(SocketAddr::to_string).collect();
@@ -52,13 +52,14 @@ impl SinglePortSetup<'_> {
         command
     }
 
-    /// `listen`: options of the port. `location`: what is done with a request; the targets are called `app`.
+    /// Configures nginx. `listen` holds options of that directive, and `location` the body of `location /`. The
+    /// upstream is named `app`.
     pub(crate) fn nginx(&self, listen: &str, location: &str) -> Command {
         let server = format!("listen 127.0.0.1:{} {listen}; location / {{ {location} }}", self.port);
         nginx_with(self.directory, 1, self.targets, &server, "")
     }
 
-    /// `protocol`: what both sides speak.
+    /// Configures HAProxy to use `protocol` with both clients and targets.
     pub(crate) fn haproxy(&self, protocol: &str) -> Command {
         let (port, servers) = (self.port, haproxy_servers(self.targets));
         let app = format!(
@@ -67,7 +68,8 @@ impl SinglePortSetup<'_> {
         haproxy_with(self.directory, 1, &app)
     }
 
-    /// `filter` stands before the router. `cluster`: further settings of the targets.
+    /// Configures Envoy. `filter` is inserted before the router, and `cluster` holds extra settings of the upstream
+    /// cluster.
     pub(crate) fn envoy(&self, filter: Option<Value>, mut cluster: Value) -> Command {
         let SinglePortSetup { directory, port, targets } = *self;
         let socket = |address: SocketAddr| json!({ "socket_address": { "address": address.ip(), "port_value": address.port() } });
@@ -100,7 +102,7 @@ impl SinglePortSetup<'_> {
     }
 }
 
-/// Marks settings as those of one of Envoy's extensions.
+/// Adds the `@type` of an Envoy extension to its configuration.
 pub(crate) fn typed_config(kind: &str, mut value: Value) -> Value {
     value["@type"] = format!("type.googleapis.com/envoy.extensions.{kind}").into();
     value

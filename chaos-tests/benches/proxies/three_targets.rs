@@ -1,6 +1,6 @@
-//! The experiment of the thesis: three targets, ours with p2c and nginx with `random two`, 100,000 requests over 250
-//! connections, again and again; mean and standard deviation. By `hey`, which is itself the limit on two cores, and by
-//! `wrk`, with the CPU that a request cost beside the rates.
+//! The `thesis` experiment: throughput with three targets and 250 connections, Flotilla with p2c against nginx with
+//! `random two`. Prints the mean and standard deviation of the rate, p99 and CPU cost over repeated runs. The load
+//! comes from `hey` (100,000 requests; on two cores `hey` itself is the bottleneck) and from `wrk`.
 
 use std::{process::ExitCode, time::Duration};
 
@@ -15,7 +15,7 @@ use crate::{
 
 const REQUESTS: u64 = 100_000;
 const CONNECTIONS: usize = 250;
-/// Seven rounds are asked for where nobody said otherwise; this needs more.
+/// This experiment needs more runs than the default of seven rounds.
 const RUNS_MIN: usize = 20;
 
 type Tool = (&'static str, fn(&mut Harness, &str) -> LoadResult);
@@ -75,7 +75,7 @@ pub(crate) fn run(rounds: usize) -> ExitCode {
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Mean ± standard deviation.
+/// Formats the samples as mean ± standard deviation.
 pub(crate) fn mean_and_deviation(samples: impl Iterator<Item = f64>, digits: usize) -> String {
     let samples: Vec<f64> = samples.collect();
     #[allow(clippy::cast_precision_loss)]

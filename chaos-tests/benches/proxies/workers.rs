@@ -1,10 +1,10 @@
-//! What a second worker gives, and what it does that the kernel spreads connections over workers by a hash.
+//! Measures the gain from a second worker, and the imbalance caused by the kernel hashing connections to workers.
 //!
-//! Nothing is pinned here: two workers and the load have two cores between them, so rates are those of the machine
-//! and not of the proxy. What says whether workers get in each other's way is the CPU an operation costs with
-//! one and with two: twice the ratio of the two is the speed-up where the load side is not the limit. It is here, and two
-//! workers that wait for it wake up more often, so nginx, whose workers are processes that share nothing, and HAProxy say
-//! how much of a difference is that of the machine.
+//! Nothing is pinned here: two workers and the load generator share two cores, so rates reflect the machine and not the
+//! proxy. Contention between workers shows in the CPU cost per operation with one and with two workers: twice their
+//! ratio is the speed-up if the load generator is not the bottleneck. Here it is, and two underloaded workers wake up
+//! more often. nginx, whose workers are shared-nothing processes, and HAProxy show how much of the difference is due to
+//! the machine.
 
 use std::{collections::BTreeMap, process::ExitCode, time::Duration};
 
@@ -22,9 +22,9 @@ const WORKLOADS: [(&str, Exchange, usize); 3] = [
     ("TCP 64 B back and forth", Exchange::Ping, 64),
     ("TCP connect, echo, close", Exchange::Connect, 64),
 ];
-/// Draws of the hash for each number of connections.
+/// Number of trials for each connection count. Each trial hashes the connections to workers anew.
 const TRIALS: usize = 15;
-/// Requests per second of a draw: about a third of what two workers do on two shared cores.
+/// Requests per second in a trial: about a third of the capacity of two workers on two shared cores.
 const TRIAL_RATE: f64 = 15_000.0;
 
 pub(crate) fn run(rounds: usize, seconds: f64) -> ExitCode {
@@ -85,7 +85,7 @@ pub(crate) fn run(rounds: usize, seconds: f64) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// The share of the busier worker, and the p99 of a load at a fixed rate.
+/// Returns the busier worker's share of the CPU time and the p99 latency, under a fixed-rate load.
 fn run_trial(
     harness: &mut Harness,
     targets: &crate::proxy::Targets,

@@ -1,5 +1,5 @@
-//! Asks another service about each request, which waits for the answer. The service is the cluster or pool that the field
-//! `x-ask` names.
+//! Authorizes each request with an HTTP call to another service, and pauses the request until the response arrives. The
+//! `x-ask` header names the service's cluster or pool.
 
 use std::time::Duration;
 

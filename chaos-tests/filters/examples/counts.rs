@@ -1,4 +1,4 @@
-//! Counts requests in data that all workers share, and in metrics.
+//! Counts requests in shared data, which all workers see, and in metrics.
 
 use proxy_wasm::{
     hostcalls::{define_metric, get_metric, increment_metric, record_metric},
@@ -15,7 +15,7 @@ struct Counts;
 impl Context for Counts {}
 
 impl Counts {
-    /// Adds one to the number of requests unless another worker does so at the same moment; then it tries again.
+    /// Increments the request count with compare-and-swap, and retries if another worker changed it concurrently.
     fn count(&self) -> u32 {
         loop {
             let (count, version) = self.get_shared_data("count");

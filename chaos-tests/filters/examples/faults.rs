@@ -1,4 +1,4 @@
-//! Fails as filters may: it panics, does not end, takes all memory, or asks for what makes no sense.
+//! Fails on demand: it panics, loops forever or exhausts its memory.
 
 use proxy_wasm::{
     traits::{Context, HttpContext},
@@ -6,7 +6,7 @@ use proxy_wasm::{
 };
 
 proxy_wasm::main! {{
-    // Panics are logged from then on.
+    // Setting the log level also installs the SDK's hook that logs panics.
     proxy_wasm::set_log_level(LogLevel::Info);
     proxy_wasm::set_http_context(|_, _| Box::new(Faults));
 }}

@@ -1,4 +1,4 @@
-//! Takes a word from its configuration, and refuses any other configuration.
+//! Reads a greeting from its configuration, and rejects any other configuration.
 
 use proxy_wasm::{
     traits::{Context, HttpContext, RootContext},

@@ -1,5 +1,5 @@
-//! Holds requests back until their body is complete, and answers some of them itself. It also hides what went wrong at a
-//! target.
+//! Buffers each request body until it is complete, and rejects some requests with a local response. It also replaces a
+//! target's 500 response with a generic 502.
 
 use proxy_wasm::{
     traits::{Context, HttpContext},

@@ -1,4 +1,4 @@
-//! Edits fields of requests and responses, one by one and all at once.
+//! Edits request and response headers, individually and by replacing the whole map.
 
 use proxy_wasm::{
     traits::{Context, HttpContext},
@@ -18,7 +18,7 @@ impl HttpContext for Headers {
         let path = self.get_http_request_header(":path").expect("every request has a path");
         if path == "/all" {
             let had = self.get_http_request_headers();
-            // Envoy chooses no route without `x-forwarded-proto`, which it has set itself.
+            // Envoy sets `x-forwarded-proto` itself, and matches no route without it.
             let is_kept = |name: &str| name.starts_with(':') || name == "x-forwarded-proto";
             let kept = had.iter().filter(|(name, _)| is_kept(name));
             let mut fields: Vec<_> = kept.map(|(name, value)| (name.as_str(), value.as_str())).collect();

@@ -1,4 +1,4 @@
-//! Answers with what is known of the request and of the response, in place of the target's body.
+//! Replaces the target's response body with the properties of the request and the response.
 
 use proxy_wasm::{
     traits::{Context, HttpContext},
@@ -9,7 +9,7 @@ proxy_wasm::main! {{
     proxy_wasm::set_http_context(|_, _| Box::<Properties>::default());
 }}
 
-/// How a property is told: as it is; as a number of 64 bits; or only that there is one.
+/// How a property is printed: as text, as a 64-bit number, or only as being present.
 enum Form {
     Text,
     Number,

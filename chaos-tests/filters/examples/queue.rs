@@ -1,4 +1,4 @@
-//! Hands the paths of requests to one place through a queue. `/paths` shows those that arrived there.
+//! Sends request paths to the root context through a shared queue. `/paths` lists those that were received.
 
 use proxy_wasm::{
     traits::{Context, HttpContext, RootContext},

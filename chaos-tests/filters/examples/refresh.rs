@@ -1,5 +1,5 @@
-//! Fetches a word from the service `words` again and again, and gives every response the newest. Requests are told `503`
-//! until there is one.
+//! Periodically fetches a word from the service `words`, and adds the latest one to every request as `x-word`. Responds
+//! with 503 until the first fetch succeeds.
 
 use std::time::Duration;
 

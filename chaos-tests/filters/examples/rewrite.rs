@@ -1,4 +1,4 @@
-//! Rewrites bodies: those of requests piece by piece as they pass, those of responses when they are complete.
+//! Rewrites request bodies chunk by chunk, and response bodies once they are complete.
 
 use proxy_wasm::{
     traits::{Context, HttpContext},
@@ -39,7 +39,7 @@ impl HttpContext for Rewrite {
         let body = self.get_http_response_body(0, size).unwrap_or_default();
         let begin = String::from_utf8_lossy(&body[..body.len().min(20)]).into_owned();
         self.set_http_response_body(0, size, format!("{size} bytes: {begin}").as_bytes());
-        // Behind the end, it is added.
+        // An offset past the end appends.
         self.set_http_response_body(usize::MAX, 0, b" (end)\n");
         Action::Continue
     }

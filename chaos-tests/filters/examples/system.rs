@@ -1,4 +1,4 @@
-//! Asks the system as modules for `wasm32-wasip1` do, whose standard library does so by itself.
+//! Makes the WASI calls that the standard library makes in modules built for `wasm32-wasip1`.
 
 use proxy_wasm::{
     traits::{Context, HttpContext},
@@ -22,11 +22,11 @@ struct System;
 
 impl Context for System {}
 
-/// Writes to file 1 or 2, which are the standard output and errors.
+/// Writes to file descriptor 1 (stdout) or 2 (stderr).
 fn print(file: u32, text: &str) -> (u32, u32) {
     let piece = [text.as_ptr() as u32, text.len() as u32];
     let mut written = 0;
-    // SAFETY: the piece is text that lives until the call is over.
+    // SAFETY: the iovec points to `text`, which outlives the call.
     let error = unsafe { fd_write(file, &piece, 1, &mut written) };
     (error, written)
 }
@@ -36,7 +36,7 @@ impl HttpContext for System {
         let (mut arguments, mut variables) = ((0, 0), (0, 0));
         let mut times = [0; 2];
         let mut random = [0; 16];
-        // SAFETY: every pointer leads to a variable that is as large as the call expects.
+        // SAFETY: every pointer refers to a variable of the size that the call expects.
         let errors = unsafe {
             [
                 args_sizes_get(&mut arguments.0, &mut arguments.1),

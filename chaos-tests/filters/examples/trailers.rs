@@ -1,4 +1,4 @@
-//! Edits trailers, and refuses calls of gRPC.
+//! Edits trailers, and rejects calls to one gRPC method.
 
 use proxy_wasm::{
     traits::{Context, HttpContext},

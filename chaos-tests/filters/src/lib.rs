@@ -1,1 +1,1 @@
-//! The filters are the examples of this crate: each becomes a module of its own.
+//! The filters are the examples of this crate. Each is built as a separate WebAssembly module.

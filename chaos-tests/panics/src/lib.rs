@@ -145,7 +145,7 @@ impl RunningTests {
     fn report(&mut self, name: &str, message: &str) {
         let (suspects, note) = match self.find(name) {
             Some(at) => (&mut self.0[at..=at], ""),
-            None => (&mut self.0[..], " (caused by this test or by one that ran beside it)"),
+            None => (&mut self.0[..], " (caused by this test or by one that ran concurrently)"),
         };
         if !suspects.iter().flat_map(|test| &test.allowed).any(|text| message.contains(text)) {
             suspects.iter_mut().for_each(|test| test.panics.push(format!("{message}{note}")));

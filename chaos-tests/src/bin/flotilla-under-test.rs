@@ -1,11 +1,11 @@
-//! The `flotilla` program itself, built where tests of this crate find it, and bound to their life.
+//! The `flotilla` binary for this crate's tests, with fault injection. It is killed when its test exits.
 
 use std::{collections::BTreeMap, process::ExitCode, time::Duration};
 
 use flotilla_node::failpoints::Failpoint;
 use nix::sys::{prctl::set_pdeathsig, signal::Signal};
 
-/// Misbehaves as the label `fault` of a spec asks for. No other program knows these faults.
+/// Injects the fault that the `fault` label of a spec selects. Only this binary has these faults.
 fn inject_fault(failpoint: Failpoint, labels: &BTreeMap<String, String>, stall: &dyn Fn()) {
     match (failpoint, labels.get("fault").map(String::as_str)) {
         (Failpoint::TakeOver, _) if std::env::var_os("FLOTILLA_FAILS_TO_TAKE_OVER").is_some() => {
@@ -19,18 +19,18 @@ fn inject_fault(failpoint: Failpoint, labels: &BTreeMap<String, String>, stall: 
     }
 }
 
-#[allow(clippy::disallowed_methods, reason = "a compilation without end is what is wanted")]
+#[allow(clippy::disallowed_methods, reason = "simulates a compilation that hangs")]
 fn sleep_forever() {
     std::thread::sleep(Duration::from_secs(3600));
 }
 
 fn main() -> ExitCode {
     flotilla_panics::report_to_parent();
-    // A test that is killed cannot stop its nodes, so the kernel ends them with it.
+    // A test that is killed cannot stop its nodes, so the kernel kills them when their parent dies.
     if std::env::var_os("FLOTILLA_UNDER_TEST").is_some() {
-        // A process that takes over from another one outlives it, and ends with the process that stays.
+        // After a hot restart the new process outlives the old one; it exits with the supervisor process instead.
         if std::env::args().all(|argument| argument != "--take-over") {
-            set_pdeathsig(Signal::SIGKILL).expect("Linux tells us");
+            set_pdeathsig(Signal::SIGKILL).expect("failed to set the parent-death signal");
         }
         flotilla_node::failpoints::install(inject_fault);
     }

@@ -1,4 +1,4 @@
-//! Runs one operation, and gives every way to fail its name.
+//! Runs one operation and classifies its failure.
 
 use std::{
     error::Error as _,
@@ -24,8 +24,8 @@ use tokio::{
 
 use super::{Exchange, Outcome};
 
-/// Number of loopback addresses that clients come from. One is not enough: a closed connection keeps its port for 60 s,
-/// and one address has 28,000 of them per destination.
+/// Number of loopback source addresses. One is not enough: a closed connection holds its port in TIME_WAIT for 60 s,
+/// and an address has 28,000 ephemeral ports per destination.
 const SOURCE_ADDRESSES: u64 = 16;
 
 #[derive(Clone, Debug)]
@@ -46,7 +46,7 @@ pub(super) struct Client<'a> {
     id: u64,
     exchange: &'a Exchange,
     targets: &'a [SocketAddr],
-    /// Target of the operation under way, or of the last one.
+    /// Target of the current or most recent operation.
     target: SocketAddr,
     keep_alive: Option<Connection>,
     pub(super) reconnects: u64,
@@ -57,7 +57,7 @@ impl<'a> Client<'a> {
         Self { id, exchange, targets, target: targets[0], keep_alive: None, reconnects: 0 }
     }
 
-    /// Runs one operation, and returns the name of the origin that answered if the protocol tells.
+    /// Runs one operation. Returns the name of the origin that responded, if the protocol provides it.
     pub(super) async fn run_operation(&mut self, number: u64) -> Result<Option<String>, Failure> {
         let index = match self.exchange {
             Exchange::TcpEcho | Exchange::Http { .. } => number,
@@ -73,13 +73,13 @@ impl<'a> Client<'a> {
         result.map_err(|(outcome, detail)| Failure { outcome, target: self.target, detail })
     }
 
-    /// Ends an operation that took too long, and its connection with it.
+    /// Fails an operation that timed out, and closes its connection.
     pub(super) fn abort_on_timeout(&mut self, limit: Duration) -> Failure {
         self.keep_alive = None;
         Failure {
             outcome: Outcome::Timeout,
             target: self.target,
-            detail: format!("not done within {limit:?}"),
+            detail: format!("timed out after {limit:?}"),
         }
     }
 
@@ -100,7 +100,7 @@ impl<'a> Client<'a> {
                     self.keep_alive = Some(connection);
                     return Ok(origin);
                 }
-                // Nothing of the request has been sent, so nothing has failed.
+                // No part of the request was sent, so this is not a failure.
                 SendResult::Closed => self.reconnects += 1,
                 SendResult::Failed(err) => return Err(classify_http_error(&err)),
             }
@@ -108,7 +108,7 @@ impl<'a> Client<'a> {
     }
 }
 
-/// The outcome of an operation that failed, and what exactly was seen.
+/// The outcome of a failed operation, and a detailed description.
 type OperationError = (Outcome, String);
 type OperationResult<T> = Result<T, OperationError>;
 
@@ -124,9 +124,9 @@ fn source(id: u64) -> SocketAddr {
 async fn connect(source: SocketAddr, target: SocketAddr) -> OperationResult<TcpStream> {
     let connect = async {
         let socket = TcpSocket::new_v4()?;
-        // Loopback has addresses to spare, each with all its ports. For any other target there is only one address.
+        // Only a loopback target can be reached from the extra source addresses, each with its own ports.
         if target.ip().is_loopback() {
-            // The port is chosen at connect, when the destination is known: many more are free then.
+            // Defer choosing the port until connect, when the destination is known and many more ports are usable.
             setsockopt(&socket, IpBindAddressNoPort, &true)?;
             socket.bind(source)?;
         }
@@ -169,7 +169,7 @@ async fn get_once(
 struct Connection {
     sender: SendRequest<Empty<Bytes>>,
     target: SocketAddr,
-    /// Task that reads and writes. It ends with the connection.
+    /// The task that drives the connection's I/O. It is aborted when the connection is dropped.
     #[expect(dead_code, reason = "owns the task")]
     driver: JoinSet<()>,
 }
@@ -187,7 +187,7 @@ impl Connection {
         let (sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(|err| classify_http_error(&err))?;
         let mut driver = JoinSet::new();
-        // The end of the connection is told to the request under way. Without one it does not matter.
+        // A connection error is reported to the request in flight, and is irrelevant without one.
         driver.spawn(async move { drop(connection.await) });
         Ok(Self { sender, target, driver })
     }
@@ -211,7 +211,7 @@ impl Connection {
     }
 }
 
-/// Reads the whole answer and checks that it is the one to request `number`.
+/// Reads the whole response and checks that it belongs to request `number`.
 async fn read_response(response: Response<Incoming>, number: u64) -> OperationResult<Option<String>> {
     let (head, body) = response.into_parts();
     let body = body.collect().await.map_err(|err| classify_http_error(&err))?.to_bytes();
@@ -222,7 +222,7 @@ async fn read_response(response: Response<Incoming>, number: u64) -> OperationRe
     }
     let token = header("x-token");
     if token != Some(&number.to_string()) {
-        return Err((Outcome::Mismatch, format!("the answer to {number} has x-token {token:?}")));
+        return Err((Outcome::Mismatch, format!("the response to request {number} has x-token {token:?}")));
     }
     Ok(header("x-target").map(str::to_owned))
 }

@@ -1,4 +1,4 @@
-//! Counts how the operations of a load ended.
+//! Counts the outcomes of a load's operations.
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 
@@ -6,33 +6,33 @@ use hdrhistogram::Histogram;
 
 use super::exchange::Failure;
 
-/// How one operation ended. The first thing that went wrong counts.
+/// How one operation ended. The first error determines the outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Outcome {
     Ok,
-    /// Nobody listens at the address.
+    /// The connection was refused.
     Refused,
-    /// The connection was cut by an RST.
+    /// The connection was reset.
     Reset,
-    /// The connection ended before the answer did.
+    /// The connection was closed before the response was complete.
     Eof,
     Timeout,
     /// An HTTP status other than 2xx.
     BadStatus,
-    /// An answer that belongs to another request, or is not HTTP at all.
+    /// A response that belongs to another request, or is not HTTP.
     Mismatch,
-    /// None of the above: as a rule the client's own machine, such as no free port or descriptor.
+    /// Any other error, usually on the client's machine, such as running out of ports or file descriptors.
     Other,
 }
 
 /// Number of failures that the report shows in detail. Further ones are only counted.
 const DETAILS_MAX: usize = 10;
 
-/// The counts of one client, and later of all clients together.
+/// The statistics of one client, or of all clients after merging.
 #[derive(Debug)]
 pub(super) struct LoadStats {
     outcomes: BTreeMap<Outcome, u64>,
-    /// In microseconds, within 1 %: each of thousands of clients has one.
+    /// Latencies in microseconds. The precision is only 1 %, because each of thousands of clients has a histogram.
     latency: Histogram<u64>,
     responses_by_origin: BTreeMap<String, u64>,
     details: Vec<(Duration, Failure)>,
@@ -52,7 +52,7 @@ impl Default for LoadStats {
 }
 
 impl LoadStats {
-    /// Counts one operation. `ended` is the name of the origin that answered, where that is known, or what went wrong.
+    /// Records one operation. `result` holds the name of the origin that responded, if known, or the failure.
     pub(super) fn record(
         &mut self,
         at: Duration,
@@ -62,7 +62,7 @@ impl LoadStats {
         let outcome = match result {
             Ok(origin) => {
                 let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
-                self.latency.record(micros).expect("it grows with what it counts");
+                self.latency.record(micros).expect("the histogram resizes automatically");
                 if let Some(name) = origin {
                     *self.responses_by_origin.entry(name).or_default() += 1;
                 }
@@ -86,7 +86,7 @@ impl LoadStats {
         for (name, count) in other.responses_by_origin {
             *self.responses_by_origin.entry(name).or_default() += count;
         }
-        self.latency.add(&other.latency).expect("it grows with what it counts");
+        self.latency.add(&other.latency).expect("the histogram resizes automatically");
         self.details.extend(other.details);
         self.reconnects += other.reconnects;
     }
@@ -121,22 +121,22 @@ impl Report {
         self.stats.outcomes.values().sum()
     }
 
-    /// Number of good answers by the name of the origin that gave them; HTTP only.
+    /// Number of successful responses by origin name; HTTP only.
     pub fn responses_by_origin(&self) -> &BTreeMap<String, u64> {
         &self.stats.responses_by_origin
     }
 
-    /// Number of kept connections that the server closed between two requests.
+    /// Number of keep-alive connections that the server closed between two requests.
     pub fn reconnects(&self) -> u64 {
         self.stats.reconnects
     }
 
-    /// Good operations per second.
+    /// Successful operations per second.
     pub fn throughput(&self) -> f64 {
         self.ok() as f64 / self.elapsed.as_secs_f64().max(f64::MIN_POSITIVE)
     }
 
-    /// Latency of good operations: `per_mille` of 1,000 were as fast or faster.
+    /// Latency of successful operations at a quantile in thousandths: 990 is p99.
     pub fn latency(&self, per_mille: u64) -> Duration {
         let latency = &self.stats.latency;
         Duration::from_micros(latency.value_at_quantile(per_mille as f64 / 1_000.0))
@@ -152,7 +152,7 @@ impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { elapsed, stats } = self;
         let total = self.total();
-        write!(f, "{total} operations in {elapsed:.2?}, {:.0} good ones per second:", self.throughput())?;
+        write!(f, "{total} operations in {elapsed:.2?}, {:.0} successful per second:", self.throughput())?;
         for (outcome, count) in &stats.outcomes {
             write!(f, " {outcome:?} {count}")?;
         }
@@ -167,7 +167,7 @@ impl fmt::Display for Report {
             at(1_000)
         )?;
         for (name, count) in &stats.responses_by_origin {
-            write!(f, "\n  {name} answered {count}")?;
+            write!(f, "\n  {name} served {count}")?;
         }
         for (at, failure) in &stats.details {
             write!(f, "\n  after {at:.3?}: {failure}")?;

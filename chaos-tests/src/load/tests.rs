@@ -1,4 +1,4 @@
-//! Each outcome, from a server that misbehaves in exactly that way.
+//! Tests each outcome against a server that fails in exactly that way.
 
 use std::{
     io::{Read as _, Write as _},
@@ -11,7 +11,7 @@ use socket2::SockRef;
 use super::*;
 use crate::origin;
 
-/// Serves connections one after the other until the process ends; a test's process is short.
+/// Serves connections sequentially until the test process exits.
 fn server(session: impl Fn(TcpStream) + Send + 'static) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -84,7 +84,7 @@ async fn each_kind_of_http_failure_is_classified_correctly() {
     }
 }
 
-/// Answers each request properly; `Connection: close` or not, it closes after `per_connection` of them.
+/// Responds correctly, and closes after `per_connection` requests; with `announce`, it sends `Connection: close` first.
 fn closing_origin(per_connection: usize, announce: bool) -> SocketAddr {
     server(move |mut stream| {
         for served in 1..=per_connection {
@@ -102,7 +102,7 @@ fn closing_origin(per_connection: usize, announce: bool) -> SocketAddr {
 
 #[tokio::test]
 async fn closing_a_keep_alive_connection_between_requests_is_not_a_failure() {
-    // Where the end is not announced, the pace leaves the client time to see it.
+    // Without `Connection: close`, the low rate gives the client time to notice the close.
     for (announce, per_second) in [(true, 1_000), (false, 20)] {
         let address = closing_origin(2, announce);
         let load = Load::http_keep_alive([address], "/").clients(1).per_second(per_second).operations(10);
@@ -155,9 +155,9 @@ async fn a_report_with_failures_is_not_clean() {
     Load::tcp([closed]).operations(5).run().await.assert_clean();
 }
 
-/// How fast the instrument itself is: `cargo test -p flotilla-chaos-tests --lib -- --ignored --nocapture`.
+/// Measures the load generator itself: `cargo test -p flotilla-chaos-tests --lib -- --ignored --nocapture`.
 #[tokio::test]
-#[ignore = "a measurement; needs the machine for itself"]
+#[ignore = "a measurement; needs an idle machine"]
 async fn the_load_opens_5_000_connections_per_second() {
     let echo = origin::Echo::start("echo");
     let http = origin::Http::start("http");

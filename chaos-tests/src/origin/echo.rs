@@ -1,5 +1,4 @@
-//! A TCP server that says its name to connections that begin with the line `whoami`, as often as they
-//! ask, and echoes everything else.
+//! A TCP server that responds with its name to each `whoami` line at the start of a connection, and echoes everything else.
 
 use std::{io, net::SocketAddr, sync::Arc};
 
@@ -24,7 +23,7 @@ impl Echo {
         Self { name: name.to_owned(), server: Server::start(name, sessions(name)) }
     }
 
-    /// Starts a server as [`Echo::start`] does, but at an address that must be free.
+    /// Like [`Echo::start`], but listens on `address`, which must be free.
     pub fn start_at(name: &str, address: SocketAddr) -> io::Result<Self> {
         Ok(Self { name: name.to_owned(), server: Server::start_at(name, address, sessions(name))? })
     }
@@ -42,7 +41,7 @@ fn sessions(name: &str) -> impl Fn(TcpStream) -> BoxFuture<'static, ()> + Send +
     let response: Arc<[u8]> = format!("{name}\n").into_bytes().into();
     move |stream| {
         let response = response.clone();
-        // An error is dropped: a client that cuts the connection counts that itself.
+        // Errors are ignored: the client counts failed connections.
         Box::pin(async move { drop(session(stream, &response).await) })
     }
 }

@@ -1,4 +1,4 @@
-//! Serves a directory: each file, and for each directory an index with links, so that `wget -r` finds all of it.
+//! Serves the files in a directory tree, with an HTML index for each directory so that `wget -r` finds them all.
 
 use std::{
     convert::Infallible,
@@ -46,7 +46,7 @@ fn sessions(root: Arc<Path>) -> impl Fn(TcpStream) -> BoxFuture<'static, ()> + S
             let service = service_fn(async |request: Request<Incoming>| {
                 Ok::<_, Infallible>(respond(&root, request.uri().path()))
             });
-            // An error is dropped: a client that cuts the connection counts that itself.
+            // Errors are ignored: the client counts failed connections.
             let mut http = http1::Builder::new();
             drop(http.half_close(true).serve_connection(TokioIo::new(stream), service).await);
         })
@@ -79,7 +79,7 @@ fn read(root: &Path, path: &str) -> io::Result<(Vec<u8>, &'static str)> {
         let slash = if entry.file_type()?.is_dir() { "/" } else { "" };
         let name = entry.file_name();
         let name = name.to_string_lossy();
-        writeln!(index, "<a href=\"{name}{slash}\">{name}</a>").expect("a String takes everything");
+        writeln!(index, "<a href=\"{name}{slash}\">{name}</a>").expect("writing to a String cannot fail");
     }
     Ok((index.into_bytes(), "text/html"))
 }

@@ -1,15 +1,15 @@
-//! An HTTP/1.1 server whose every answer names it (`x-target`) and the request it belongs to (`x-token`).
+//! An HTTP/1.1 server whose responses carry its name (`x-target`) and the token of the request (`x-token`).
 //!
-//! | request | answer |
+//! | request | response |
 //! |---|---|
 //! | `GET /bytes/N` | N bytes of [`Pattern`] |
 //! | `GET /slow?ms=N` | after N ms: the name |
-//! | `GET /fields` | the header fields of the request, one on a line |
+//! | `GET /fields` | the request headers, one per line |
 //! | `POST /upload` | `BYTES CRC32`, or 400 when the body is not [`Pattern`] |
 //! | anything with `Upgrade` | 101, then an echo |
 //! | anything else | the name |
 //!
-//! After [`Http::fail_with`] the server answers everything but upgrades with that status.
+//! After [`Http::fail_with`], the server responds with that status to everything except upgrades.
 
 use std::{
     convert::Infallible,
@@ -44,7 +44,7 @@ use tokio::{
 
 use super::{Server, pattern::Pattern};
 
-/// Size of the pieces in which a body is sent, in bytes.
+/// Size of the chunks in which a body is sent.
 const CHUNK_BYTES: u64 = 64 * 1024;
 
 #[derive(Debug)]
@@ -56,7 +56,7 @@ pub struct Http {
 #[derive(Debug)]
 struct State {
     name: HeaderValue,
-    /// Status that every answer has; 0 = the server answers as it should.
+    /// The status of every response, or 0 for normal behaviour.
     forced_status: AtomicU16,
     requests: AtomicU64,
     connections: AtomicU64,
@@ -67,7 +67,7 @@ impl Http {
         Self::start_at(name, SocketAddr::from(([127, 0, 0, 1], 0))).expect("a free port")
     }
 
-    /// Starts a server as [`Http::start`] does, but at an address that must be free.
+    /// Like [`Http::start`], but listens on `address`, which must be free.
     pub fn start_at(name: &str, address: SocketAddr) -> io::Result<Self> {
         let state = Arc::new(State {
             name: HeaderValue::from_str(name).unwrap(),
@@ -83,7 +83,7 @@ impl Http {
         self.server.address
     }
 
-    /// Answers everything with this status from now on, `/healthz` too.
+    /// Responds with this status to all further requests, including `/healthz`.
     pub fn fail_with(&self, status: StatusCode) {
         self.state.forced_status.store(status.as_u16(), Ordering::Relaxed);
     }
@@ -114,7 +114,7 @@ fn sessions(state: Arc<State>) -> impl Fn(TcpStream) -> BoxFuture<'static, ()> +
                 .half_close(true)
                 .serve_connection(TokioIo::new(stream), service)
                 .with_upgrades();
-            // An error is dropped: a client that cuts the connection counts that itself.
+            // Errors are ignored: the client counts failed connections.
             drop(connection.await);
             if let Ok(upgrade) = upgrades.try_recv() {
                 echo(upgrade).await;
@@ -171,7 +171,7 @@ async fn respond(request: Request<Incoming>, state: &State) -> Result<BoxRespons
     if path == "/upload" && request.method() == Method::POST {
         return verify_upload(request.into_body()).await;
     }
-    Ok(text(format!("{}\n", state.name.to_str().expect("it was a str"))))
+    Ok(text(format!("{}\n", state.name.to_str().expect("the name came from a str"))))
 }
 
 fn text(text: String) -> BoxResponse {
@@ -209,7 +209,7 @@ async fn verify_upload(mut body: Incoming) -> Result<BoxResponse, hyper::Error> 
     Ok(text(format!("{} {:08x}\n", pattern.position(), crc.finalize())))
 }
 
-/// `left` bytes of the pattern, with their number announced.
+/// A body with `remaining` bytes of the pattern and an exact size hint.
 struct PatternBody {
     remaining: u64,
     pattern: Pattern,

@@ -1,10 +1,10 @@
-//! Bytes that tell their own position, so that a lost, doubled or moved piece is found.
+//! A byte pattern that depends on the stream position, to detect lost, duplicated or reordered data.
 
-/// Length of the pattern in bytes before it repeats. It is a prime, so that no power-of-two buffer lies on the same
-/// bytes twice in a row.
+/// Length of the pattern in bytes before it repeats. It is prime, so that consecutive power-of-two buffers never have
+/// the same contents.
 const PERIOD: usize = 65_521;
 
-/// Yields a stream of any length piece by piece, or compares one with what it should be.
+/// Generates a stream of any length chunk by chunk, or verifies a received stream.
 #[derive(Debug)]
 pub struct Pattern {
     period: Vec<u8>,
@@ -24,19 +24,19 @@ impl Default for Pattern {
 }
 
 impl Pattern {
-    /// How many bytes were yielded or found to be right.
+    /// Number of bytes generated or verified so far.
     pub fn position(&self) -> u64 {
         self.position
     }
 
-    /// The next bytes, at most `max` of them; never empty unless `max` is 0.
+    /// Returns the next bytes, at most `max`; never empty unless `max` is 0.
     pub fn next(&mut self, max: u64) -> &[u8] {
         let chunk = self.peek(usize::try_from(max).unwrap_or(usize::MAX));
         self.position += (chunk.end - chunk.start) as u64;
         &self.period[chunk]
     }
 
-    /// Compares the next bytes of a stream with the pattern. The error is the position of the first byte that is wrong.
+    /// Compares the next bytes of a stream with the pattern. The error is the position of the first mismatch.
     pub fn check(&mut self, mut bytes: &[u8]) -> Result<(), u64> {
         while !bytes.is_empty() {
             let expected = &self.period[self.peek(bytes.len())];

@@ -96,7 +96,7 @@ async fn an_upgraded_connection_is_an_echo() {
         assert_eq!(&echoed, frame);
     }
     stream.shutdown().await.unwrap();
-    assert_eq!(stream.read(&mut [0; 1]).await.unwrap(), 0, "the end is passed on");
+    assert_eq!(stream.read(&mut [0; 1]).await.unwrap(), 0, "EOF is propagated");
 }
 
 #[tokio::test]

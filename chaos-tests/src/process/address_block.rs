@@ -1,4 +1,4 @@
-//! A /24 of loopback addresses that no other test of this machine uses.
+//! A /24 of loopback addresses that no other test on the same host uses.
 
 use std::{
     net::{Ipv4Addr, TcpListener},
@@ -6,7 +6,7 @@ use std::{
     sync::atomic::{AtomicU32, Ordering},
 };
 
-/// Port that reserves a block: whoever listens on it at the block's last address holds the block.
+/// A block is reserved by listening on this port at its last address.
 const LOCK_PORT: u16 = 7399;
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
@@ -15,15 +15,15 @@ static NEXT: AtomicU32 = AtomicU32::new(0);
 pub struct AddressBlock {
     second: u8,
     third: u8,
-    /// The listener that holds the block. The kernel closes it, however the process ends.
+    /// The listener that reserves the block. The kernel closes it however the process exits.
     _lock: TcpListener,
 }
 
 impl AddressBlock {
-    /// Takes a block that is free. It is given back when it is dropped.
+    /// Reserves a free block until the value is dropped.
     pub fn reserve() -> Self {
         for _ in 0..10_000 {
-            // 127.16.0.0 to 127.215.255.0: far from 127.0.0.x, which people use, and from the clients of `load`.
+            // 127.16.0.0 to 127.215.255.0 avoids the commonly used 127.0.0.x and the source addresses of `load`.
             let number = process::id().wrapping_mul(61).wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed));
             let [_, _, second, third] = (number % (200 << 8)).to_be_bytes();
             let (second, third) = (16 + second, third);
@@ -34,7 +34,7 @@ impl AddressBlock {
         panic!("no block of loopback addresses is free");
     }
 
-    /// One of its addresses: `index` is below 250.
+    /// Returns the address at `index`, which must be below 250.
     pub fn address(&self, index: usize) -> Ipv4Addr {
         assert!(index < 250, "a block has 250 addresses");
         Ipv4Addr::new(127, self.second, self.third, u8::try_from(index + 1).expect("below 251"))

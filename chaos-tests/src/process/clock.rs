@@ -1,4 +1,4 @@
-//! A wall clock that is wrong, and that jumps when it is told to. The monotonic clock goes on as it is.
+//! A skewed wall clock that a test can step. The monotonic clock is not affected.
 
 use std::{
     fs,
@@ -6,7 +6,7 @@ use std::{
     process::Command,
 };
 
-/// A wall clock that is wrong, for one node or for several.
+/// A skewed wall clock for one or more nodes.
 #[derive(Clone, Debug)]
 pub struct SkewedClock {
     library: PathBuf,
@@ -14,29 +14,29 @@ pub struct SkewedClock {
 }
 
 impl SkewedClock {
-    /// Makes a clock that is so many seconds ahead. `name` is the name of its files in `directory`. The clock is a
-    /// library, compiled by the `cc` that Rust links with.
+    /// Creates a clock that is `seconds` ahead. `name` is the name of its files in `directory`. The clock is an
+    /// `LD_PRELOAD` library, compiled with the `cc` that Rust links with.
     pub fn new(directory: &Path, name: &str, seconds: i64) -> Self {
         let source = directory.join("clock.c");
         let library = directory.join(format!("{name}.so"));
         fs::write(&source, include_str!("clock.c")).unwrap();
         let compiled =
             Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status().unwrap();
-        assert!(compiled.success(), "cc does not compile {}", source.display());
+        assert!(compiled.success(), "cc failed to compile {}", source.display());
         let clock = Self { library, offset_file: directory.join(name) };
         clock.set(seconds);
         clock
     }
 
-    /// Sets how many seconds the clock is ahead from now on; a negative number is behind.
+    /// Sets how many seconds the clock is ahead; a negative value puts it behind.
     pub fn set(&self, seconds: i64) {
-        // The file is replaced and not rewritten, because a node may read it at any moment.
+        // Replace the file atomically, because a node may read it at any moment.
         let next = self.offset_file.with_extension("next");
         fs::write(&next, seconds.to_string()).unwrap();
         fs::rename(next, &self.offset_file).unwrap();
     }
 
-    /// Environment variables that give a program this clock.
+    /// Returns the environment variables that make a process use this clock.
     pub fn environment(&self) -> [(&'static str, &Path); 2] {
         [("LD_PRELOAD", &self.library), ("CLOCK_AHEAD", &self.offset_file)]
     }

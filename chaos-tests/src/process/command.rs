@@ -1,4 +1,4 @@
-//! Runs the `flotilla` command as a user does, and keeps what it said.
+//! Runs the `flotilla` CLI as a user does, and captures its output.
 
 use std::{fmt, path::PathBuf, process::Stdio, time::Duration};
 
@@ -8,28 +8,28 @@ use tokio::{
     time::timeout,
 };
 
-/// How long a command may run before its test fails. No command of the tests takes as long.
+/// How long a command may run before its test fails; far longer than any command should take.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug)]
 pub struct Output {
     command: String,
-    /// Exit code; `None` if a signal ended the command.
+    /// Exit code; `None` if the command was killed by a signal.
     pub code: Option<i32>,
     pub stdout: String,
     pub stderr: String,
 }
 
 impl Output {
-    /// Fails the test, with all that was said, unless the exit code is this one.
+    /// Asserts that the command exited with `code`. A failure shows the whole output.
     pub fn assert_exit(self, code: i32) -> Self {
         assert_eq!(self.code, Some(code), "{self}");
         self
     }
 
-    /// Fails the test unless the text is on stdout or stderr.
+    /// Asserts that stdout or stderr contains `text`.
     pub fn assert_contains(self, text: &str) -> Self {
-        assert!(self.stdout.contains(text) || self.stderr.contains(text), "`{text}` is not said: {self}");
+        assert!(self.stdout.contains(text) || self.stderr.contains(text), "`{text}` not found in: {self}");
         self
     }
 
@@ -46,22 +46,22 @@ impl fmt::Display for Output {
     }
 }
 
-/// The `flotilla` command of one program, and the nodes that it asks.
+/// A `flotilla` binary, and the nodes that it connects to.
 #[derive(Clone, Debug)]
 pub struct Cli {
     pub(super) program: PathBuf,
     pub(super) directory: PathBuf,
-    /// Addresses as `FLOTILLA_ADDR` has them.
+    /// The value of `FLOTILLA_ADDR`.
     pub(super) addresses: String,
 }
 
 impl Cli {
-    /// `directory` is both the working directory and the home of the user. `addresses` is the value of `FLOTILLA_ADDR`.
+    /// `directory` is both the working directory and `HOME`. `addresses` is the value of `FLOTILLA_ADDR`.
     pub fn new(program: impl Into<PathBuf>, directory: impl Into<PathBuf>, addresses: &str) -> Self {
         Self { program: program.into(), directory: directory.into(), addresses: addresses.to_owned() }
     }
 
-    /// Starts a command that goes on, and returns what it prints line by line. It ends when it is dropped.
+    /// Starts a long-running command, and returns the process and its stdout lines. The process is killed when dropped.
     pub fn spawn(&self, arguments: &[&str]) -> (Child, Lines<BufReader<ChildStdout>>) {
         let mut child = self.command(arguments).spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
@@ -99,7 +99,7 @@ impl Cli {
                     stderr: String::from_utf8(output.stderr).unwrap(),
                 }
             }
-            Err(_) => panic!("`flotilla {command}` did not end within {TIMEOUT:?}"),
+            Err(_) => panic!("`flotilla {command}` did not exit within {TIMEOUT:?}"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! One node: its file, its process, its log.
+//! One node of a test fleet: its configuration file, process and log.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -18,7 +18,7 @@ use crate::poll::eventually;
 
 const CLUSTER_PORT: u16 = 7400;
 const ADMIN_PORT: u16 = 7401;
-/// Lines of a node's log that a failed test shows.
+/// Number of lines of a node's log that a failed test prints.
 const LOG_LINES: usize = 80;
 
 #[derive(Clone, Debug)]
@@ -31,7 +31,7 @@ pub struct NodeSettings {
     pub token_file: Option<PathBuf>,
     /// `[traffic] address` in the node file; `None` = the address of the node.
     pub traffic: Option<Ipv4Addr>,
-    /// Network namespace that the node runs in; `None` = that of the test.
+    /// Network namespace that the node runs in; `None` = the test's namespace.
     pub namespace: Option<String>,
     /// Data directory; `None` = one in the node's own directory.
     pub data_dir: Option<PathBuf>,
@@ -39,18 +39,18 @@ pub struct NodeSettings {
     pub drain: String,
     /// `[cluster] lost_after` in the node file.
     pub lost_after: String,
-    /// `[raft] heartbeat` in the node file, in milliseconds. Elections begin after three of them.
+    /// `[raft] heartbeat` in the node file, in milliseconds. The minimum election timeout is three heartbeats.
     pub heartbeat_ms: u32,
-    /// Wall clock of the node; `None` = that of the machine.
+    /// Wall clock of the node; `None` = the system clock.
     pub clock: Option<SkewedClock>,
-    /// Further sections of the node file.
+    /// Extra sections for the node file.
     pub extra_config: String,
-    /// Further lines of `[admin]`.
+    /// Extra lines for the `[admin]` section.
     pub extra_admin_config: String,
     pub log_level: String,
     /// Environment variables of the node's process.
     pub environment: Vec<(String, String)>,
-    /// Program that the node runs, such as one of another version; `None` = that of the fleet.
+    /// Binary that the node runs, such as another version; `None` = the fleet's binary.
     pub program: Option<PathBuf>,
 }
 
@@ -139,36 +139,36 @@ impl Node {
     }
 
     pub fn pid(&self) -> u32 {
-        self.process.as_ref().expect("the node runs").id()
+        self.process.as_ref().expect("the node is running").id()
     }
 
-    /// Starts the process and waits until it answers on its cluster port.
+    /// Starts the process and waits until its cluster port accepts connections.
     pub async fn start(&mut self) {
         self.spawn();
         let address = self.cluster_address();
         eventually(&format!("{} listens on {address}", self.name), SOON, async || {
             if let Some(status) = self.process.as_mut().expect("just spawned").try_wait().unwrap() {
-                panic!("{} ended at once: {status}\n{}", self.name, self.log_tail());
+                panic!("{} exited during startup: {status}\n{}", self.name, self.log_tail());
             }
             TcpStream::connect(address).await.map(drop)
         })
         .await;
     }
 
-    /// Starts a process that is expected to end by itself, and waits for that.
+    /// Starts a process that is expected to exit by itself, and waits for the exit.
     pub async fn start_and_fail(&mut self) -> ExitStatus {
         self.spawn();
         self.wait_for_exit().await
     }
 
     fn spawn(&mut self) {
-        assert!(self.process.is_none(), "{} runs already", self.name);
+        assert!(self.process.is_none(), "{} is already running", self.name);
         let file = self.directory.join("node.toml");
         fs::write(&file, self.config_toml()).unwrap();
         let log = OpenOptions::new().create(true).append(true).open(self.log_path()).unwrap();
         let program = self.settings.program.as_ref().unwrap_or(&self.program);
         let mut command = match &self.settings.namespace {
-            // `ip netns exec` becomes the program, so its process is the node's.
+            // `ip netns exec` execs the program, so the child's pid is the node's.
             Some(namespace) => {
                 let mut command = Command::new("ip");
                 command.args(["netns", "exec", namespace]).arg(program);
@@ -214,7 +214,7 @@ impl Node {
         let join: Vec<_> = join.iter().map(SocketAddr::to_string).collect();
         let token = token_file_setting(&self.settings);
         let data_dir = self.data_dir();
-        // By default a fifth of what nodes have, in proportion, so that a test does not wait for elections.
+        // By default the Raft timings are a fifth of the production ones, so that elections are fast.
         let heartbeat = self.settings.heartbeat_ms;
         format!(
             r#"
@@ -248,7 +248,7 @@ format = "text"
         )
     }
 
-    /// True once the process has ended by itself; it may be started again then.
+    /// Whether the process has exited by itself. If so, the node can be started again.
     pub fn has_exited(&mut self) -> bool {
         let exited = self.process.as_mut().is_some_and(|child| child.try_wait().unwrap().is_some());
         if exited {
@@ -257,20 +257,20 @@ format = "text"
         exited
     }
 
-    /// Kills the process at once, as when the power fails.
+    /// Kills the process with SIGKILL, like a power failure.
     pub fn kill(&mut self) {
-        let mut child = self.process.take().expect("the node runs");
+        let mut child = self.process.take().expect("the node is running");
         child.kill().unwrap();
         child.wait().unwrap();
     }
 
-    /// Sends a signal, and nothing more.
+    /// Sends a signal without waiting for its effect.
     pub fn signal(&self, signal: Signal) {
         let pid = i32::try_from(self.pid()).expect("a pid is an i32");
         kill(Pid::from_raw(pid), signal).unwrap();
     }
 
-    /// Stops the process, with its sockets open, until [`Node::resume`].
+    /// Suspends the process with SIGSTOP until [`Node::resume`]. Its sockets stay open.
     pub fn pause(&self) {
         self.signal(Signal::SIGSTOP);
     }
@@ -279,45 +279,45 @@ format = "text"
         self.signal(Signal::SIGCONT);
     }
 
-    /// Waits until the process has ended by itself, or by a signal sent before.
+    /// Waits until the process exits, by itself or because of an earlier signal.
     pub async fn wait_for_exit(&mut self) -> ExitStatus {
-        let child = self.process.as_mut().expect("the node runs");
-        let status = eventually(&format!("{} ends", self.name), SOON, async || {
-            child.try_wait().unwrap().ok_or("it runs")
+        let child = self.process.as_mut().expect("the node is running");
+        let status = eventually(&format!("{} exits", self.name), SOON, async || {
+            child.try_wait().unwrap().ok_or("still running")
         })
         .await;
         self.process = None;
         status
     }
 
-    /// Sends SIGTERM and waits for the end of the process.
+    /// Sends SIGTERM and waits for the process to exit.
     pub async fn stop(&mut self) -> ExitStatus {
         self.signal(Signal::SIGTERM);
         self.wait_for_exit().await
     }
 
-    /// Gives the node another address, from its next start on.
+    /// Changes the node's address for its next start.
     pub fn move_to(&mut self, address: Ipv4Addr) {
-        assert!(self.process.is_none(), "{} runs", self.name);
+        assert!(self.process.is_none(), "{} is still running", self.name);
         self.address = address;
     }
 
-    /// Gives the node another name, from its next start on.
+    /// Changes the node's name for its next start.
     pub fn rename(&mut self, name: &str) {
-        assert!(self.process.is_none(), "{} runs", self.name);
+        assert!(self.process.is_none(), "{} is still running", self.name);
         name.clone_into(&mut self.name);
     }
 
     /// Deletes the data directory, as if the disk was replaced by an empty one.
     pub fn wipe(&mut self) {
-        assert!(self.process.is_none(), "{} runs", self.name);
+        assert!(self.process.is_none(), "{} is still running", self.name);
         fs::remove_dir_all(self.data_dir()).unwrap();
     }
 
     /// Resident memory of the process, in bytes.
     pub fn resident_bytes(&self) -> u64 {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("Linux says VmRSS");
+        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("Linux reports VmRSS");
         let kib: u64 = line.trim().trim_end_matches(" kB").parse().unwrap();
         kib * 1024
     }
@@ -345,7 +345,7 @@ fn token_file_setting(settings: &NodeSettings) -> String {
 impl Drop for Node {
     fn drop(&mut self) {
         if let Some(mut child) = self.process.take() {
-            // Killing fails if the process has ended by itself.
+            // Killing fails if the process has already exited.
             drop(child.kill());
             drop(child.wait());
         }

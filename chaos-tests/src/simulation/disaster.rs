@@ -1,5 +1,6 @@
-//! A run in which Raft's assumptions break: several disks go back in time at once, a node is recovered while it is only
-//! cut off, or a replica is corrupt. Writes may be lost then, but never silently, and replicas must not differ without an alarm.
+//! Scenarios that violate Raft's assumptions: several disks are rolled back at once, a node is force-recovered while it
+//! is only partitioned, or a replica is corrupt. Writes may then be lost, but never silently, and replicas must not
+//! diverge without an alarm.
 
 use std::{collections::BTreeSet, pin::pin, sync::Arc, time::Duration};
 
@@ -18,17 +19,17 @@ use super::{
 };
 
 const STEP: Duration = Duration::from_millis(100);
-/// Replicas that run and reach each other may differ for so long before one of them raises an alarm.
+/// How long running, connected replicas may diverge before one of them must raise an alarm.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the cluster gets to become one again, once all machines run and reach each other.
+/// How long the cluster may take to converge once all machines are running and connected.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What belongs to a machine beside its current store.
+/// The state of a machine other than its current store.
 #[derive(Default)]
 struct MachineRecords {
     /// An older state of the disk, with the ids that the node had then.
     snapshot: Option<(DurableState, ClusterId, NodeId)>,
-    /// Stores that were set aside; `lost-1` is the first.
+    /// Stores that the node has archived; the first is `lost-1`.
     archived: Vec<DurableState>,
     /// The cluster that the node waits to be admitted to.
     rejoining: Option<(ClusterId, Rejoining)>,
@@ -38,17 +39,17 @@ struct Disaster {
     env: Environment,
     machines: Vec<Machine>,
     records: Vec<MachineRecords>,
-    /// Acknowledged writes, each of which has made an app, that must be in the fleet in the end or under an alarm.
+    /// Apps created by acknowledged writes. At the end, each must be in the fleet or be reported by an alarm.
     acknowledged: BTreeSet<AppName>,
-    /// Those of them that must be in the fleet.
+    /// The acknowledged apps that must be in the fleet; for these an alarm is not enough.
     protected: BTreeSet<AppName>,
     is_partitioned: bool,
-    /// Since when two replicas have differed without an alarm.
+    /// The time since which two replicas have diverged without an alarm.
     undetected_since: Option<Instant>,
     sequence: u64,
 }
 
-/// Panics with what went wrong. `told`: what happens goes to stderr.
+/// Runs the scenario that `seed` selects, and panics on a violation. With `verbose`, events are printed to stderr.
 pub async fn run(seed: u64, verbose: bool) -> RunSummary {
     let random = Random::new(seed);
     let env = Environment {
@@ -95,7 +96,7 @@ impl Disaster {
         self.run_for(Duration::from_secs(5)).await;
     }
 
-    /// Snapshots of different ages are taken. Most machines are put back to theirs, and start in any order.
+    /// Takes disk snapshots at different times, restores most machines from theirs, and starts them in random order.
     async fn restore_disks(&mut self) {
         let random = self.env.random.clone();
         let (size, snapshot_percent) = (self.machines.len(), random.pick(&[15, 50]));
@@ -116,14 +117,14 @@ impl Disaster {
             self.machines[index].crash(&self.env).await;
             let machine = &mut self.machines[index];
             let (stored, cluster, node) = self.records[index].snapshot.take().unwrap();
-            self.env.history.log(&format!("{} is put back to {}", machine.name, stored.last_index()));
+            self.env.history.log(&format!("{} is restored to index {}", machine.name, stored.last_index()));
             machine.disk.restore(stored);
             (machine.cluster, machine.node) = (cluster, node);
         }
         for index in (0..size).filter(|_| random.chance(50)) {
             self.machines[index].crash(&self.env).await;
         }
-        // What no disk knows to be committed any more, the restore itself has destroyed.
+        // A write that no disk still records as committed was destroyed by the restore itself.
         let fleets: Vec<_> =
             self.machines.iter().map(|machine| machine.disk.copy().committed_fleet()).collect();
         self.acknowledged.retain(|app| fleets.iter().any(|fleet| fleet.apps.contains_key(app)));
@@ -137,7 +138,8 @@ impl Disaster {
         }
     }
 
-    /// One machine is cut off and recovered. Both sides take writes, and nodes restart before and after they meet again.
+    /// Isolates one machine and force-recovers it. Both sides accept writes, and nodes restart before and after the
+    /// partition heals.
     async fn recover_in_a_partition(&mut self) {
         let random = self.env.random.clone();
         self.write().await;
@@ -169,7 +171,7 @@ impl Disaster {
         }
     }
 
-    /// One replica has another state than its log leads to. It may be the one that is elected next.
+    /// Makes one replica's state differ from the result of its log. That replica may be elected next.
     async fn corrupt_a_replica(&mut self) {
         self.write().await;
         self.run_for(Duration::from_secs(1)).await;
@@ -187,7 +189,7 @@ impl Disaster {
         assert_eq!((alarmed_nodes, &*fleet.cluster.name), (vec![&self.machines[corrupt].name], "sim"));
     }
 
-    /// All machines run and reach each other. If that does not end the alarm, an operator does what it says.
+    /// Starts and reconnects all machines. If the cluster does not converge, recovers it as the alarm instructs.
     async fn heal(&mut self) {
         self.partition(BTreeSet::new());
         for index in 0..self.machines.len() {
@@ -198,7 +200,7 @@ impl Disaster {
         }
         let alarms: Vec<_> = self.members().iter().flat_map(|member| member.alarms()).collect();
         let suggests_recovery = alarms.iter().any(|alarm| alarm.message.contains("cluster recover"));
-        assert!(suggests_recovery, "the cluster stays split, and no alarm says to recover it: {alarms:?}");
+        assert!(suggests_recovery, "the cluster stays split, and no alarm suggests recovery: {alarms:?}");
         let running = (0..self.machines.len()).filter(|index| self.machines[*index].process.is_some());
         let newest = running.max_by_key(|index| self.machines[*index].disk.copy().last_index()).unwrap();
         self.recover(newest).await;
@@ -223,7 +225,7 @@ impl Disaster {
         false
     }
 
-    /// Every write is in the fleet, or an alarm names a store from which `node diff` prints it.
+    /// Checks that every acknowledged write is in the fleet, or in a store that an alarm names, where `node diff` finds it.
     fn check_writes(&self) {
         let fleet = self.members()[0].fleet();
         let lost_in = |node: &str, store: &str| {
@@ -240,12 +242,12 @@ impl Disaster {
             assert!(reported.contains(app), "{app} was acknowledged, and is lost without an alarm");
             assert!(
                 !self.protected.contains(app),
-                "{app} was acknowledged by the quorum, which then gave way"
+                "{app} was acknowledged by the original quorum, but its state was discarded"
             );
         }
     }
 
-    /// Applies a new app at any leader. Returns it with the id of the cluster that has acknowledged it.
+    /// Applies a new app on a random leader. Returns its name and the id of the cluster that acknowledged it.
     async fn write(&mut self) -> Option<(AppName, ClusterId)> {
         let leaders: Vec<_> =
             self.members().into_iter().filter(|member| member.leader_term().is_some()).collect();
@@ -290,7 +292,7 @@ impl Disaster {
         self.start(index).await;
     }
 
-    /// Starts the node, unless it runs or waits to be admitted.
+    /// Starts the node, unless it is running or waiting to be admitted.
     async fn start(&mut self, index: usize) {
         if self.machines[index].process.is_some() || self.records[index].rejoining.is_some() {
             return;
@@ -345,7 +347,7 @@ impl Disaster {
         true
     }
 
-    /// Time passes, and nodes do what their checks decide.
+    /// Advances time, while nodes archive their stores and rejoin as their consistency checks require.
     async fn run_for(&mut self, duration: Duration) {
         let deadline = Instant::now() + duration;
         while Instant::now() < deadline {
@@ -395,7 +397,7 @@ impl Disaster {
     }
 
     fn partition(&mut self, isolated: BTreeSet<Host>) {
-        self.env.history.log(&format!("cut off: {isolated:?}"));
+        self.env.history.log(&format!("partitioned: {isolated:?}"));
         self.is_partitioned = !isolated.is_empty();
         self.env.network.partition(isolated);
     }

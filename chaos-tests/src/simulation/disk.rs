@@ -1,7 +1,7 @@
-//! An invented disk: what was written and not synced is lost, or half of it, when the power goes; and it can be put back
-//! to what it was.
+//! A simulated disk. A power failure loses some or all unsynced writes, and the disk can be restored to an earlier state.
 //!
-//! It holds what `raft-store` holds in files, in the same encodings, and applies entries by the same code. That the real files keep such promises is tested there, by kills and cut writes.
+//! It holds what `raft-store` keeps in files, in the same encodings, and applies entries with the same code. The
+//! durability of the real files is tested in that crate, with kills and torn writes.
 
 use std::{
     collections::BTreeMap,
@@ -28,7 +28,7 @@ use tokio::sync::watch;
 
 use super::{history::History, random::Random};
 
-/// The disk of one machine. Clones are the same disk.
+/// The disk of one machine. Clones share their state.
 #[derive(Clone, Debug)]
 pub struct Disk {
     random: Random,
@@ -37,10 +37,10 @@ pub struct Disk {
 
 #[derive(Clone, Debug, Default)]
 struct State {
-    /// Whoever opened it before does not change it any more.
+    /// Incremented on each open and power failure. Writes through a handle from an earlier epoch are ignored.
     epoch: u64,
     durable: DurableState,
-    /// Written, and not synced yet.
+    /// Entries that are written but not yet synced.
     pending: Vec<Entry>,
 }
 
@@ -51,7 +51,7 @@ impl State {
     }
 }
 
-/// What outlives a power cut.
+/// The contents of a disk that survive a power failure.
 #[derive(Clone, Debug, Default)]
 pub struct DurableState {
     vote: Option<Vote>,
@@ -59,29 +59,29 @@ pub struct DurableState {
     purged: Option<LogId>,
     committed: Option<LogId>,
     snapshot: Option<(SnapshotMeta, Vec<u8>)>,
-    /// How far the node remembers the other members to have been.
+    /// The high-water marks that the node has recorded for the other members.
     pub progress: Vec<Reached>,
 }
 
 impl DurableState {
-    /// The highest log index in it.
+    /// The highest index in the log or the snapshot.
     pub fn last_index(&self) -> u64 {
         let covered = self.snapshot.as_ref().and_then(|(meta, _)| meta.last_log_id);
         let known = [self.purged, covered].into_iter().flatten().map(|id| id.index);
         known.chain(self.log.keys().next_back().copied()).max().unwrap_or(0)
     }
 
-    /// The fleet as far as this store knows its log to be committed.
+    /// The fleet after applying the entries that this store knows to be committed.
     pub fn committed_fleet(&self) -> Arc<Fleet> {
         self.replay(self.committed.map_or(0, |committed| committed.index)).fleet
     }
 
-    /// The fleet when the whole log is applied.
+    /// The fleet after applying the whole log, including uncommitted entries.
     pub fn latest_fleet(&self) -> Arc<Fleet> {
         self.replay(u64::MAX).fleet
     }
 
-    /// The store that `cluster recover` makes of this one.
+    /// Returns the store that `cluster recover` would create from this one.
     pub fn recovered(&self, identity: &Identity, time: Timestamp) -> Self {
         let index = self.last_index() + 1 + RECOVERY_INDEX_GAP;
         let fleet = self.latest_fleet().recovered(index, time, identity);
@@ -98,7 +98,7 @@ impl DurableState {
         Self { vote: Some(Vote::new(term, identity.node)), purged: last, snapshot, ..Self::default() }
     }
 
-    /// Changes the applied state behind the back of the log, as a faulty memory module or a bug would.
+    /// Changes the applied state without a log entry, as faulty memory or a bug would.
     pub fn corrupt(&mut self) {
         let AppliedState { mut fleet, applied, membership } =
             self.replay(self.committed.map_or(0, |id| id.index));
@@ -111,7 +111,7 @@ impl DurableState {
         self.snapshot = Some((meta, codec::encode_fleet(&fleet)));
     }
 
-    /// As the real store does when it is opened: a node that led has to be elected again.
+    /// Makes a former leader stand for election again, as the real store does when it is opened.
     pub fn resign(&mut self, node: flotilla_raft_store::NodeId) {
         if let Some(vote) = self.vote.as_mut().filter(|vote| vote.leader_id.node_id == node) {
             vote.committed = false;
@@ -140,7 +140,7 @@ impl Disk {
         Self { random, state: Arc::default() }
     }
 
-    /// For a process that starts.
+    /// Opens the disk for a starting process, and invalidates earlier handles.
     pub fn open(&self, history: &History) -> (LogStore, StateMachine, watch::Receiver<Arc<Fleet>>) {
         let mut state = self.state();
         state.epoch += 1;
@@ -158,7 +158,7 @@ impl Disk {
         (log, machine, fleet)
     }
 
-    /// The power goes: of what was not synced any part may have arrived.
+    /// Simulates a power failure: a random prefix of the unsynced entries is persisted.
     pub fn lose_power(&self) {
         let mut state = self.state();
         state.epoch += 1;
@@ -186,7 +186,7 @@ impl Disk {
     }
 }
 
-/// The log of one process.
+/// The Raft log store of one process.
 #[derive(Clone, Debug)]
 pub struct LogStore {
     disk: Disk,
@@ -194,7 +194,7 @@ pub struct LogStore {
 }
 
 impl LogStore {
-    /// Nothing, where another process has the disk by now.
+    /// Changes the disk, unless it has been reopened or has lost power since this handle was created.
     fn update(&self, change: impl FnOnce(&mut State)) {
         let mut state = self.disk.state();
         if state.epoch == self.epoch {
@@ -208,7 +208,7 @@ impl LogStore {
     }
 
     async fn sync(&self) {
-        // A slow disk now and then.
+        // Occasionally a sync is slow.
         let max_ms = if self.disk.random.chance(2) { 400 } else { 8 };
         tokio::time::sleep(self.disk.random.duration_up_to(max_ms)).await;
     }
@@ -257,7 +257,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(())
     }
 
-    /// As the real one, it may be behind; and it never names what the log does not reach.
+    /// As in the real store, the committed index may lag, and is never beyond the end of the log.
     async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
         let state = self.disk.state();
         let last_index = state.durable.last_index();
@@ -295,7 +295,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 }
 
-/// From the log to the fleet, for one process.
+/// The Raft state machine of one process, which applies log entries to the fleet.
 #[derive(Debug)]
 pub struct StateMachine {
     log: LogStore,
@@ -380,7 +380,7 @@ impl RaftSnapshotBuilder<TypeConfig> for FleetSnapshotBuilder {
         self.log.sync().await;
         let meta = self.meta.clone();
         self.log.update(|state| {
-            // One that was received meanwhile may be newer.
+            // A snapshot installed in the meantime may be newer.
             let known = state.durable.snapshot.as_ref().and_then(|(known, _)| known.last_log_id);
             if known <= meta.last_log_id {
                 state.durable.snapshot = Some((meta.clone(), body.clone()));
@@ -390,7 +390,7 @@ impl RaftSnapshotBuilder<TypeConfig> for FleetSnapshotBuilder {
     }
 }
 
-/// Read and written here and now: work on another thread would take its own time.
+/// Writes `body` to a temporary file with blocking I/O, because I/O on another thread would not be deterministic.
 pub(super) fn snapshot_file(body: &[u8]) -> Box<tokio::fs::File> {
     let mut file = tempfile::tempfile().unwrap();
     file.write_all(body).unwrap();

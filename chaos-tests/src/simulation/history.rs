@@ -1,4 +1,4 @@
-//! What happened in a run, and what must never have happened. The first fault is kept, and ends the run.
+//! Records the events of a run and checks its safety invariants. The first violation is kept and ends the run.
 
 use std::{
     collections::BTreeMap,
@@ -8,18 +8,18 @@ use std::{
 use flotilla_raft_store::{Fleet, NodeId, types::LogId};
 use tokio::time::Instant;
 
-/// The counts of a run in which nothing went wrong.
+/// Statistics of a successful run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RunSummary {
-    /// After each of them everything was checked.
+    /// Number of steps. The invariants were checked after each.
     pub steps: u64,
-    /// Writes that were acknowledged.
+    /// Number of acknowledged writes.
     pub writes: u64,
-    /// A checksum of all that was told: the same for every run of a seed.
+    /// A checksum of all logged events, which is the same for every run with the same seed.
     pub trace: u32,
 }
 
-/// Clones are the same history.
+/// The history of a run. Clones share their state.
 #[derive(Clone, Debug)]
 pub struct History(Arc<Mutex<HistoryState>>);
 
@@ -27,25 +27,25 @@ pub struct History(Arc<Mutex<HistoryState>>);
 struct HistoryState {
     started_at: Instant,
     verbose: bool,
-    /// Whether disks may go back in time unchecked, so that there can be several logs and Raft promises nothing.
+    /// Whether disks may be rolled back unchecked, so that the log can fork and Raft's guarantees do not hold.
     may_fork: bool,
-    /// What was applied at each log index, wherever it was first.
+    /// The id and checksum of the first entry that any node applied at each log index.
     entries: BTreeMap<u64, (LogId, u32)>,
     /// The node that acted as the leader of each term.
     leaders: BTreeMap<u64, NodeId>,
-    /// The last write of each client that was answered, and an index that a fleet with it has reached.
+    /// For each client, the sequence number of its last acknowledged write, and an index at which the fleet contains it.
     acknowledged: BTreeMap<String, (u64, u64)>,
     writes: u64,
     steps: u64,
-    /// The log index up to which the fleet was sound.
+    /// The log index up to which the fleet's invariants have been checked.
     checked_index: u64,
-    /// A checksum of all that was told.
+    /// A checksum of all logged events.
     trace: crc32fast::Hasher,
     violation: Option<String>,
 }
 
 impl History {
-    /// `told`: to stdout, as it happens.
+    /// With `verbose`, events are printed to stderr as they happen.
     pub fn new(verbose: bool) -> Self {
         Self(Arc::new(Mutex::new(HistoryState {
             started_at: Instant::now(),
@@ -62,7 +62,7 @@ impl History {
         })))
     }
 
-    /// The history of a run in which logs may fork. It only checks that each fleet is sound in itself.
+    /// Creates the history of a run in which the log may fork. It checks only the invariants of each single fleet state.
     pub fn forking(verbose: bool) -> Self {
         let history = Self::new(verbose);
         history.lock().may_fork = true;
@@ -77,7 +77,7 @@ impl History {
         self.lock().violation.clone()
     }
 
-    /// Everybody has acted once more.
+    /// Counts one step, in which every node has acted once.
     pub fn step(&self) {
         self.lock().steps += 1;
     }
@@ -87,31 +87,31 @@ impl History {
         RunSummary { steps: state.steps, writes: state.writes, trace: state.trace.clone().finalize() }
     }
 
-    /// A node takes itself for the leader of a term.
+    /// Records that a node considers itself the leader of a term. Two leaders in one term are a violation.
     pub fn record_leader(&self, term: u64, node: NodeId) {
         self.lock().record_leader(term, node);
     }
 
-    /// A client was told that its write has happened. `index`: that a fleet with it has reached.
+    /// Records that a client's write was acknowledged. Every fleet state from `index` on must contain the write.
     pub fn acknowledge(&self, client: &str, sequence: u64, index: u64) {
         let mut state = self.lock();
         state.writes += 1;
         state.acknowledged.insert(client.to_owned(), (sequence, index));
     }
 
-    /// No two machines apply different entries at the same place.
+    /// Checks that no two nodes apply different entries at the same index (Raft's State Machine Safety).
     pub(super) fn check_entry(&self, log_id: LogId, bytes: impl FnOnce() -> Vec<u8>) {
         let mut state = self.lock();
         let entry = (log_id, crc32fast::hash(&bytes()));
         let first = *state.entries.entry(log_id.index).or_insert(entry);
         if first != entry && !state.may_fork {
-            state.fail(format!("entry {} was {} and is {log_id} elsewhere", log_id.index, first.0));
+            state.fail(format!("entry {} is {} on one node and {log_id} on another", log_id.index, first.0));
         }
     }
 
     pub(super) fn check_state(&self, fleet: &Fleet) {
         let mut state = self.lock();
-        // All apply the same, so the first one stands for them.
+        // All nodes apply the same entries, so checking the first to reach an index is enough.
         if fleet.index > state.checked_index || state.may_fork {
             state.checked_index = fleet.index;
             if let Err(violation) = fleet.check() {
@@ -128,9 +128,9 @@ impl History {
             fleet.index >= *index && known < *sequence
         });
         let lost =
-            lost.map(|(client, (sequence, _))| format!("{client} was told that write {sequence} is done"));
+            lost.map(|(client, (sequence, _))| format!("write {sequence} of {client} was acknowledged"));
         if let Some(lost) = lost {
-            state.fail(format!("{lost}, and the fleet of {} does not know it", fleet.index));
+            state.fail(format!("{lost}, but is missing from the fleet at index {}", fleet.index));
         }
     }
 
@@ -151,7 +151,7 @@ impl HistoryState {
     fn record_leader(&mut self, term: u64, node: NodeId) {
         let leader = *self.leaders.entry(term).or_insert(node);
         if leader != node {
-            self.fail(format!("{leader} and {node} both lead in term {term}"));
+            self.fail(format!("{leader} and {node} are both leaders in term {term}"));
         }
     }
 

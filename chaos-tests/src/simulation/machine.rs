@@ -1,4 +1,4 @@
-//! One machine: its disk, its wall clock, and the process that may run there.
+//! A simulated machine: its disk, its wall clock, and its node process if one is running.
 
 use std::{
     sync::{
@@ -23,11 +23,11 @@ use super::{
     random::Random,
 };
 
-/// The time of day when a run begins.
+/// The wall-clock time at the start of a run.
 const EPOCH_MS: u64 = 1_800_000_000_000;
 pub(super) const FIRST_NODE: NodeId = NodeId(1);
 
-/// What all machines have in common.
+/// The parts of the simulation that all machines share.
 #[derive(Clone)]
 pub(super) struct Environment {
     pub(super) random: Random,
@@ -37,24 +37,24 @@ pub(super) struct Environment {
 }
 
 pub(super) struct Machine {
-    /// The name of the node: one that lost its disk comes back under another.
+    /// The node name. A node that has lost its disk rejoins under a new name.
     pub(super) name: String,
     pub(super) zone: String,
     pub(super) host: Host,
     pub(super) cluster: ClusterId,
     pub(super) node: NodeId,
     pub(super) disk: Disk,
-    /// What a restored backup would bring back.
+    /// An earlier copy of the disk that can be restored.
     pub(super) backup: Option<DurableState>,
-    /// How far its wall clock is ahead, in milliseconds.
+    /// How far the machine's wall clock is ahead.
     pub(super) clock_offset_ms: Arc<AtomicI64>,
     pub(super) process: Option<Process>,
 }
 
-/// Whether a node that starts compares its store with the others first, as a real one does.
+/// Whether a starting node first compares its store with those of its peers, as a real node does.
 pub(super) enum StartMode {
     Unchecked,
-    /// It also polls the machines at these addresses.
+    /// The node runs the check, and also polls these seed addresses.
     Checked(Vec<String>),
 }
 
@@ -64,12 +64,12 @@ pub(super) struct Process {
 }
 
 impl Environment {
-    /// The true time of day.
+    /// The true wall-clock time, without any machine's offset.
     pub(super) fn now(&self) -> Timestamp {
         Timestamp(EPOCH_MS + u64::try_from(self.started_at.elapsed().as_millis()).unwrap())
     }
 
-    /// Every member acts, reports to the leader that it knows, and writes down how far the others are.
+    /// Lets every member act, report to the leader it knows, and persist the high-water marks of its peers.
     pub(super) fn exchange_reports(&self, machines: &[Machine]) {
         let Self { random, network, .. } = self;
         for machine in machines {
@@ -115,7 +115,7 @@ impl Machine {
         }
     }
 
-    /// Returns the verdict of a check that has kept the node from starting.
+    /// Starts the node. Returns the verdict if the startup check prevented the start.
     pub(super) async fn start(&mut self, env: &Environment, start: StartMode) -> Option<Verdict> {
         env.history.log(&format!("{} starts as node {} of {}", self.name, self.node, self.cluster));
         self.disk.update(|stored| stored.resign(self.node));
@@ -160,14 +160,14 @@ impl Machine {
         None
     }
 
-    /// The power goes.
+    /// Simulates a power failure.
     pub(super) async fn crash(&mut self, env: &Environment) {
         let Some(Process { member, raft }) = self.process.take() else { return };
-        env.history.log(&format!("{} dies", self.name));
+        env.history.log(&format!("{} crashes", self.name));
         env.network.detach(self.host);
         self.disk.lose_power();
         drop(member);
-        // What is left of it reaches neither the disk nor the network.
+        // Raft tasks that are still running can no longer reach the disk or the network.
         drop(tokio::time::timeout(Duration::from_secs(5), raft.shutdown()).await);
     }
 

@@ -1,4 +1,4 @@
-//! An invented network: messages take their time, overtake each other, and are lost on either way.
+//! A simulated network that delays, reorders and drops messages in both directions.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,14 +25,14 @@ use super::{
     random::Random,
 };
 
-/// Longer than any member waits for the answer to a canvass or a poll.
+/// Longer than any member's own timeout for a pre-vote or a poll.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A machine on the network. It stays the same when its node rejoins under a new id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Host(pub u64);
 
-/// Clones are the same network.
+/// The network between all machines. Clones share their state.
 #[derive(Clone)]
 pub struct Network {
     random: Random,
@@ -41,22 +41,22 @@ pub struct Network {
 
 #[derive(Default)]
 struct State {
-    /// Processes that run, and which start on their machine they are.
+    /// The running process on each machine, with its incarnation number.
     running: BTreeMap<Host, (u64, Arc<Member>)>,
     incarnations: u64,
-    /// Machines that reach only each other.
+    /// Machines that are partitioned from the rest and reach only each other.
     isolated: BTreeSet<Host>,
-    /// Messages that are lost, in percent.
+    /// The percentage of messages that are dropped.
     loss_percent: u64,
 }
 
-/// A message, or the answer to it, did not arrive.
+/// A request or its response was lost.
 #[derive(Debug)]
 pub struct MessageLost;
 
 impl fmt::Display for MessageLost {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("no answer")
+        f.write_str("no response")
     }
 }
 
@@ -67,7 +67,8 @@ impl Network {
         Self { random, state: Arc::default() }
     }
 
-    /// For one start of a node. It may poll the others at once, and is reached after [`Network::attach`].
+    /// Creates the transport for one incarnation of a node. It can poll peers at once, and is reachable after
+    /// [`Network::attach`].
     pub fn transport(&self, host: Host, identity: Identity) -> Transport {
         let mut state = self.state();
         state.incarnations += 1;
@@ -82,7 +83,7 @@ impl Network {
         self.state().running.remove(&host);
     }
 
-    /// These reach each other and no other machine.
+    /// Partitions the given machines from the rest. An empty set heals the partition.
     pub fn partition(&self, isolated: BTreeSet<Host>) {
         self.state().isolated = isolated;
     }
@@ -91,7 +92,7 @@ impl Network {
         self.state().loss_percent = percent;
     }
 
-    /// Whether a message arrives that is sent now.
+    /// Decides whether a message that is sent now is delivered.
     pub fn delivers(&self, from: Host, to: Host) -> bool {
         let state = self.state();
         let same_partition = state.isolated.contains(&from) == state.isolated.contains(&to);
@@ -105,7 +106,7 @@ impl Network {
     }
 }
 
-/// What one process sends by.
+/// One process's handle for sending messages.
 #[derive(Clone)]
 pub struct Transport {
     network: Network,
@@ -115,32 +116,32 @@ pub struct Transport {
 }
 
 impl Transport {
-    /// Asks a member whether it would vote for this one. `None`: it does not run.
+    /// Sends a pre-vote request. Returns `None` if either node is not running or a message is lost.
     pub async fn pre_vote(self, target: NodeId, last: Option<LogId>) -> Option<CanvassReply> {
         let (me, host) = (self.identity.node, self.host_of(target)?);
         self.member()?;
         self.call(host, CALL_TIMEOUT, async |member| member.handle_pre_vote(me, last)).await.ok()
     }
 
-    /// Polls the node at `address`, whichever id and cluster it has.
+    /// Polls the node at `address`, regardless of its node id and cluster.
     pub async fn query_high_water_mark(self, address: String, request: RecallRequest) -> Option<RecallReply> {
         let host = self.find(|identity| address.strip_suffix(":7400") == Some(&identity.node_name))?;
         self.call(host, CALL_TIMEOUT, async |member| member.recall(request).await).await.ok()?
     }
 
-    /// The member that sends by this wire, while it runs.
+    /// The member that owns this transport, if it is still running.
     fn member(&self) -> Option<Arc<Member>> {
         self.process(self.host)
             .filter(|(incarnation, _)| *incarnation == self.incarnation)
             .map(|(_, member)| member)
     }
 
-    /// The process that runs on a machine now, and which start it is.
+    /// The process that currently runs on a machine, with its incarnation number.
     fn process(&self, host: Host) -> Option<(u64, Arc<Member>)> {
         self.network.state().running.get(&host).cloned()
     }
 
-    /// Where a member of this cluster runs. A node of another cluster would refuse the message.
+    /// Finds the machine of a member of this cluster. A node of another cluster would reject the message.
     fn host_of(&self, node: NodeId) -> Option<Host> {
         self.find(|identity| identity.node == node && identity.cluster == self.identity.cluster)
     }
@@ -150,7 +151,7 @@ impl Transport {
         state.running.iter().find(|(_, (_, member))| matches(member.identity())).map(|(host, _)| *host)
     }
 
-    /// Sends, and waits for the answer as long as the caller is prepared to.
+    /// Sends a request, and waits up to `timeout` for the response.
     async fn call<T, F: Future<Output = T>>(
         &self,
         to: Host,
@@ -163,7 +164,7 @@ impl Transport {
             self.transmit(self.host, to).await;
             let Some((_, member)) = receiver() else { return std::future::pending().await };
             let response = response(member).await;
-            // What a process says after its end is not received.
+            // The response is lost if the process has crashed in the meantime.
             if receiver().is_none() {
                 return std::future::pending().await;
             }
@@ -173,10 +174,10 @@ impl Transport {
         tokio::time::timeout(timeout, exchange).await.map_err(|_| MessageLost)
     }
 
-    /// Waits while a message is on its way: for ever, where it does not arrive.
+    /// Waits for the transit time of a message, or forever if the message is dropped.
     async fn transmit(&self, from: Host, to: Host) {
         let network = &self.network;
-        // One in twenty is overtaken by what is sent after it.
+        // One message in twenty is delayed enough to be reordered.
         let max_ms = if network.random.chance(5) { 250 } else { 10 };
         let delay = network.random.duration_up_to(max_ms);
         if !network.delivers(from, to) {
@@ -200,7 +201,7 @@ pub struct PeerClient {
 }
 
 impl PeerClient {
-    /// A message of Raft. It is lost unless both ends run, from when it is sent until it is answered.
+    /// Sends a Raft RPC. It is lost unless both nodes keep running until the response arrives.
     async fn call<T, F: Future<Output = T>>(
         &self,
         timeout: Duration,
@@ -218,8 +219,8 @@ impl PeerClient {
 
 type RpcError<E> = RPCError<NodeId, BasicNode, E>;
 
-/// As a network error and not as "unreachable": after one of those openraft waits for whichever comes first of two
-/// things, and which does where both are there is not up to the seed.
+/// Reports a lost message as a network error rather than as `Unreachable`. After the latter, openraft waits for the
+/// first of two events, and if both are ready the choice does not depend on the seed.
 async fn network_error<E: std::error::Error>(lost: MessageLost) -> RpcError<E> {
     tokio::time::sleep(Duration::from_millis(20)).await;
     RPCError::Network(NetworkError::new(&lost))

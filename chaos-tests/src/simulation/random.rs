@@ -1,11 +1,11 @@
-//! All chance of a run comes from here.
+//! The source of all randomness in a run.
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
-/// SplitMix64: the same everywhere and for ever, so a seed stays the same run. Clones share their state.
+/// SplitMix64, whose output is the same on every platform, so a seed always reproduces its run. Clones share their state.
 #[derive(Clone, Debug)]
 pub struct Random(Arc<Mutex<u64>>);
 
@@ -31,7 +31,7 @@ impl Random {
         self.below(100) < percent
     }
 
-    /// Up to so many milliseconds.
+    /// Returns a random duration of 1 to `millis` milliseconds.
     pub fn duration_up_to(&self, millis: u64) -> Duration {
         Duration::from_millis(1 + self.below(millis))
     }

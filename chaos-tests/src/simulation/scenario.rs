@@ -1,4 +1,4 @@
-//! A run: trouble, then calm with users at work, then rest.
+//! The main scenario: random faults, then a fault-free period in which users keep writing, then convergence.
 
 use std::{
     collections::BTreeSet,
@@ -21,16 +21,16 @@ use super::{
 
 const MACHINES: u64 = 5;
 const FAULT_STEPS: u32 = 60;
-/// All is well, and users go on changing apps.
+/// How long users keep changing apps after the faults have been cleared.
 const FAULT_FREE_DURATION: Duration = Duration::from_secs(40);
-/// A node that the others cannot spare stays longer, and leaves when they are back.
+/// How long to wait for a node to leave. One that the cluster still needs stays longer, until the others are back.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
-/// More than all deadlines of an app together, several times.
+/// Several times the sum of all of an app's deadlines.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(900);
-/// After the last trouble everybody has found the leader again, and what was afflicted has been replaced.
+/// Time after the last fault by which all nodes have found the leader and unhealthy replicas have been replaced.
 const RECOVERY_TIME: Duration = Duration::from_secs(30);
 
-/// After the last trouble the leader knows what each node can do.
+/// Time after the last fault by which the leader knows the state of each node.
 const REPORT_TIME: Duration = Duration::from_secs(10);
 
 struct Simulation {
@@ -38,13 +38,13 @@ struct Simulation {
     machines: Vec<Machine>,
     running: RunningMembers,
     last_fault: Instant,
-    /// Apps that somebody served after the last step.
+    /// Apps that at least one node served after the last step.
     served: BTreeSet<AppName>,
-    /// The number of the last write that the world made itself.
+    /// Sequence number of the last write that the simulation made as the operator.
     sequence: u64,
 }
 
-/// Panics with what went wrong. `told`: what happens goes to stderr.
+/// Runs the scenario for `seed`, and panics on a violation. With `verbose`, events are printed to stderr.
 pub async fn run(seed: u64, verbose: bool) -> RunSummary {
     let random = Random::new(seed);
     let env = Environment {
@@ -85,7 +85,7 @@ pub async fn run(seed: u64, verbose: bool) -> RunSummary {
 }
 
 impl Simulation {
-    /// The first machine makes the cluster, the others join it.
+    /// Bootstraps the cluster on the first machine, and joins the others.
     async fn form_cluster(&mut self) {
         let mut first = Machine::new(&self.env, "n1".to_owned(), 1, FIRST_NODE);
         first.start(&self.env, StartMode::Unchecked).await;
@@ -99,12 +99,12 @@ impl Simulation {
         }
     }
 
-    /// A machine with an empty disk comes in under this name.
+    /// Joins a machine with an empty disk under the given name.
     async fn join(&mut self, name: String, zone: u64) {
         let member = profile(&name, &format!("z{zone}"));
         let result = self.write(Change::AddMember { member }).await;
         let Some(Ok(Reply::Member { node })) = result else {
-            return self.env.history.log(&format!("{name} is not let in: {result:?}"));
+            return self.env.history.log(&format!("{name} was not admitted: {result:?}"));
         };
         let mut machine = Machine::new(&self.env, name, zone, node);
         machine.start(&self.env, StartMode::Unchecked).await;
@@ -112,7 +112,7 @@ impl Simulation {
         self.publish();
     }
 
-    /// While it waits for an answer the others go on.
+    /// Proposes a change as the operator, and keeps the simulation running while it waits for the result.
     async fn write(&mut self, change: Change) -> Option<flotilla_raft_store::ApplyResult> {
         self.sequence += 1;
         let request = RequestId { client: "operator".to_owned(), sequence: self.sequence };
@@ -140,11 +140,11 @@ impl Simulation {
             10..12 => {
                 let isolated: BTreeSet<Host> =
                     self.machines.iter().map(|machine| machine.host).filter(|_| random.chance(40)).collect();
-                history.log(&format!("cut off: {isolated:?}"));
+                history.log(&format!("partitioned: {isolated:?}"));
                 network.partition(isolated);
             }
             12..15 => {
-                history.log("all reach each other");
+                history.log("partition healed");
                 network.partition(BTreeSet::new());
             }
             15..17 => network.set_loss(random.pick(&[0, 1, 10, 30])),
@@ -170,15 +170,15 @@ impl Simulation {
         self.publish();
     }
 
-    /// A stopped node starts, if there is still a place for it.
+    /// Starts the node if it is stopped.
     async fn restart(&mut self, index: usize) {
         if self.machines[index].process.is_none() {
             self.machines[index].start(&self.env, StartMode::Unchecked).await;
         }
     }
 
-    /// The disk is put back to an older copy while the node is down. It asks the others what they know of it, as
-    /// every node does that starts, and if they know more it comes back as another.
+    /// Restores the disk from a backup while the node is down. As at every start, the node is compared with its peers'
+    /// high-water marks. If its store is stale, it is removed and rejoins as a new node.
     async fn restore(&mut self, index: usize) {
         let Some(backup) = self.machines[index].backup.take().filter(|backup| !backup.is_empty()) else {
             return;
@@ -186,14 +186,16 @@ impl Simulation {
         let node = self.machines[index].node;
         let others = self.machines.iter().filter(|other| other.node != node);
         let others: Vec<Arc<Member>> = others.filter_map(Machine::member).cloned().collect();
-        // A node that comes up alone has nobody to ask.
+        // The stale-store check needs enough running peers.
         if others.len() * 2 < self.machines.len() {
             return;
         }
         self.machines[index].crash(&self.env).await;
         let high_water_mark = others.iter().map(|other| other.progress_of(node)).max().unwrap_or(0);
         let (backup_index, name) = (backup.last_index(), self.machines[index].name.clone());
-        self.env.history.log(&format!("{name} is put back to {backup_index}, it was at {high_water_mark}"));
+        self.env
+            .history
+            .log(&format!("{name} is restored to index {backup_index}, down from {high_water_mark}"));
         if high_water_mark <= backup_index {
             self.machines[index].disk.restore(backup);
             return self.restart(index).await;
@@ -201,7 +203,7 @@ impl Simulation {
         self.remove_node(index, Duration::ZERO, true).await;
     }
 
-    /// The node leaves for good, and another one takes its place.
+    /// Removes the node permanently; a new one replaces it.
     async fn replace(&mut self, index: usize) {
         if self.machines.iter().all(|machine| machine.process.is_some()) {
             self.remove_node(index, Duration::from_secs(20), false).await;
@@ -223,7 +225,8 @@ impl Simulation {
         }
     }
 
-    /// Ends the machines whose nodes have left the fleet, as any member would tell them to. Others take their places.
+    /// Stops the machines whose nodes are stale or have left the fleet, as any member would make them do, and joins
+    /// replacements.
     async fn replace_removed(&mut self) {
         let is_stale = |machine: &Machine| {
             matches!(machine.member().and_then(|member| member.verdict()), Some(Verdict::Rejoin { .. }))
@@ -256,7 +259,7 @@ impl Simulation {
         *self.running.lock().unwrap_or_else(PoisonError::into_inner) = self.members();
     }
 
-    /// Time passes; everybody acts, and reports to the leader that it knows.
+    /// Advances time, lets every member act and report to its leader, and checks the invariants.
     async fn step(&mut self, duration: Duration) {
         tokio::time::sleep(duration).await;
         self.env.exchange_reports(&self.machines);
@@ -287,16 +290,16 @@ impl Simulation {
         let since_last_fault = self.last_fault.elapsed();
         if since_last_fault >= REPORT_TIME {
             let dropped = unserved.intersection(&self.served).next();
-            assert_eq!(dropped, None, "the last node that served it was taken away");
+            assert_eq!(dropped, None, "the app was removed from the last node that served it");
         }
         if since_last_fault >= RECOVERY_TIME {
-            assert_eq!(unserved.first(), None, "nobody serves it any more, though nothing has failed");
+            assert_eq!(unserved.first(), None, "no node serves the app, although nothing has failed");
         }
         self.served = served;
     }
 
     async fn clear_faults(&mut self) {
-        self.env.history.log("all is calm");
+        self.env.history.log("all faults cleared");
         self.env.network.partition(BTreeSet::new());
         self.env.network.set_loss(0);
         self.last_fault = Instant::now();
@@ -319,13 +322,13 @@ impl Simulation {
             let digests: BTreeSet<_> = fleets.iter().map(|(_, fleet)| fleet.digest()).collect();
             let indexes = || fleets.iter().map(|(node, fleet)| (node.0, fleet.index)).collect::<Vec<_>>();
             let reason = match convergence_error(&members) {
-                _ if !has_leader => Some("nobody leads".to_owned()),
+                _ if !has_leader => Some("no leader".to_owned()),
                 Some(reason) => Some(reason),
                 None => (digests.len() > 1).then(|| format!("the fleets differ, at {:?}", indexes())),
             };
             match reason {
                 None => return,
-                Some(reason) => assert!(Instant::now() < until, "no rest: {reason}"),
+                Some(reason) => assert!(Instant::now() < until, "the cluster did not converge: {reason}"),
             }
         }
     }

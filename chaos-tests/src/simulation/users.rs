@@ -1,4 +1,4 @@
-//! Users: each changes the apps, one write after the other, and sends a write again until it is answered.
+//! Simulated users. Each changes apps one write at a time, and retries a write until it gets a response.
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
@@ -13,7 +13,7 @@ use super::{history::History, random::Random};
 
 pub(super) const APPS: [&str; 3] = ["one", "two", "three"];
 
-/// The members that run now.
+/// The members that are currently running.
 pub(super) type RunningMembers = Arc<Mutex<Vec<Arc<Member>>>>;
 
 fn leader(running: &RunningMembers) -> Option<Arc<Member>> {
@@ -25,7 +25,7 @@ fn leader(running: &RunningMembers) -> Option<Arc<Member>> {
         .cloned()
 }
 
-/// Returns the fleet's answer, or `None` when there was none for a while.
+/// Proposes a change to the leader. Returns the result, or `None` if all attempts got no response.
 pub(super) async fn write(
     running: &RunningMembers,
     history: &History,

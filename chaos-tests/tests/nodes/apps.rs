@@ -1,4 +1,4 @@
-//! Apps from the first apply to the delete, as a user sees them.
+//! The lifecycle of apps from the first apply to deletion, as a user sees it.
 
 use std::{collections::BTreeSet, process::Command};
 
@@ -77,7 +77,7 @@ async fn an_app_has_versions_and_a_history_and_can_be_rolled_back() {
 
     fleet.cli(["app", "rollback", "web"]).await.assert_exit(0);
     assert_served_by("blue").await;
-    // What `get` prints is what `apply` takes.
+    // The output of `get` is valid input for `apply`.
     let text = fleet.cli(["app", "get", "web", "--version", "2"]).await.assert_exit(0).stdout;
     fleet.apply(&text).await.assert_exit(0);
     assert_served_by("green").await;
@@ -86,7 +86,7 @@ async fn an_app_has_versions_and_a_history_and_can_be_rolled_back() {
 
     fleet.cli(["app", "delete", "web"]).await.assert_exit(2).assert_contains("--yes");
     assert_served_by("green").await;
-    // A deleted app does not get the minute for which a port stays open when an apply removes it.
+    // A port that an apply removes stays open for a minute, but that of a deleted app does not.
     fleet.cli(["app", "delete", "web", "--yes", "--wait=closed", "--timeout", "30s"]).await.assert_exit(0);
     for address in fleet.port(8080) {
         assert!(whoami(address).await.is_err(), "{address} still serves");
@@ -102,7 +102,7 @@ async fn rollback_returns_to_the_last_version_that_served() {
     let blue = origin::Echo::start("blue");
     let quick = |spec: String| spec.replace("healthy_deadline = \"10s\"", "healthy_deadline = \"500ms\"");
     fleet.apply(&quick(spec::app("web", "8080", &[blue.address()], ""))).await.assert_exit(0);
-    // Nobody listens there.
+    // Nothing listens on these ports.
     for port in [1, 2] {
         fleet
             .apply(&quick(spec::app("web", "8080", &[format!("127.0.0.1:{port}")], "")))
@@ -137,7 +137,7 @@ async fn an_app_without_a_healthy_target_is_not_reported_as_serving() {
     };
     assert_eq!(list().await.0, "serving");
     drop(origin);
-    eventually("it is down", SOON, async || match list().await {
+    eventually("the app is down", SOON, async || match list().await {
         (state, 0, text) if state == "down" && text.contains("connection refused") => Ok(()),
         other => Err(format!("{other:?}")),
     })
@@ -184,14 +184,14 @@ async fn a_port_in_use_by_another_process_fails_a_fixed_listener_and_is_skipped_
     for node in [0, 2] {
         assert!(
             whoami(fleet.node(node).port(9100)).await.is_err(),
-            "traffic was moved before all were ready"
+            "traffic was shifted before all nodes were ready"
         );
     }
     drop(other_process);
     fleet.apply(&fixed).await.assert_exit(0);
     assert_eq!(whoami(taken).await.unwrap(), "echo");
 
-    // The cluster would begin with the lowest port of the pool.
+    // Allocation starts with the lowest port of the pool.
     let _other_process = std::net::TcpListener::bind(fleet.node(1).port(20_000)).unwrap();
     fleet.apply(&spec::app("any", "0", &[echo.address()], "")).await.assert_exit(0);
     let ports = fleet.cli(["app", "ports", "any", "-o", "json"]).await.assert_exit(0).json();
@@ -204,7 +204,7 @@ async fn a_port_in_use_by_another_process_fails_a_fixed_listener_and_is_skipped_
         assert_eq!(whoami(node.port(port_of(node.name()))).await.unwrap(), "echo");
     }
     assert_eq!(port_of("n1"), 20_000);
-    assert_ne!(port_of("n2"), 20_000, "another process has it");
+    assert_ne!(port_of("n2"), 20_000, "the port is in use by another process");
 }
 
 #[tokio::test]
@@ -263,7 +263,7 @@ async fn updating_rolling_back_and_deleting_an_app_does_not_affect_another_on_th
     let requests: u32 = clients.join_all().await.into_iter().sum();
     assert!(requests > 50, "{requests} requests");
     assert_eq!(responses("b.test").await, all(200, "other"));
-    // Until nobody can be half-way through connecting the app takes its own; then nobody does.
+    // A deleted app keeps its host while clients may still be connecting. After that, another app can take it.
     fleet.apply(&app("c", "a.test", &two)).await.assert_exit(0);
     assert_eq!(responses("a.test").await, all(200, "two"));
     assert_eq!(responses("d.test").await, all(404, "no such host"));
@@ -321,8 +321,8 @@ async fn a_host_moves_between_two_apps_in_one_apply_without_a_failed_request() {
     assert!(requests > 100, "{requests} requests");
 }
 
-/// The config of the program that this one replaces: three apps with four ports each, and a target
-/// that does not resolve. One port is 7400, so traffic has addresses of its own.
+/// The config of fproxy, which Flotilla replaces: three apps with four ports each, and a target that does not resolve.
+/// One port is 7400, the cluster port, so the nodes use separate traffic addresses.
 #[tokio::test]
 async fn a_converted_fproxy_config_forwards_traffic_to_all_its_targets() {
     let mut fleet = TestFleet::empty(PROGRAM);
@@ -360,7 +360,7 @@ async fn a_converted_fproxy_config_forwards_traffic_to_all_its_targets() {
         let expected: BTreeSet<_> = echoes.iter().map(|echo| echo.name().to_owned()).collect();
         for address in ports.iter().flat_map(|&port| fleet.port(port)) {
             let mut responded = BTreeSet::new();
-            eventually(&format!("both targets answer at {address}"), SOON, async || {
+            eventually(&format!("both targets respond at {address}"), SOON, async || {
                 responded.insert(whoami(address).await.map_err(|err| err.to_string())?);
                 (responded == expected).then_some(()).ok_or(format!("{responded:?}"))
             })
@@ -383,7 +383,7 @@ async fn a_file_tree_fetched_through_a_node_equals_its_source() {
     for directory in ["", "a", "a/deeper", "b", "b/deeper/and-deeper"] {
         let directory = source.path().join(directory);
         std::fs::create_dir_all(&directory).unwrap();
-        // Empty, small, larger than a buffer, larger than many.
+        // Empty, small, larger than one buffer, and larger than many buffers.
         for (name, size) in [("empty", 0), ("small.txt", 9), ("one-buffer", 70_000), ("large.bin", 3_000_000)]
         {
             let mut content = Vec::new();
@@ -430,10 +430,10 @@ async fn a_custom_binary_adds_extensions_and_apps_that_need_them_are_rejected_if
             assert!(headers.contains(header), "{headers}");
         }
         for _ in 0..4 {
-            assert_eq!(get(address, "/").await.unwrap().1, "one\n", "the strategy takes the first");
+            assert_eq!(get(address, "/").await.unwrap().1, "one\n", "the strategy picks the first target");
         }
     }
-    // Its targets are where its own source finds them.
+    // The targets of this app come from a custom discovery source.
     let list = fleet.file("targets", &origins[0].address().to_string());
     let listed =
         format!("[[app]]\nname = \"listed\"\nlisten = [\"http:9002\"]\ntargets = [\"custom:file:{list}\"]");
@@ -441,7 +441,7 @@ async fn a_custom_binary_adds_extensions_and_apps_that_need_them_are_rejected_if
     fleet.cli(["app", "apply", "-f", &file]).await.assert_exit(0);
     for name in ["one\n", "two\n"] {
         for address in fleet.port(9002) {
-            eventually("the source is followed", SOON, async || match get(address, "/").await?.1 {
+            eventually("the discovered target responds", SOON, async || match get(address, "/").await?.1 {
                 body if body == name => Ok(()),
                 other => Err(other),
             })

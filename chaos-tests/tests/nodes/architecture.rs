@@ -1,4 +1,4 @@
-//! Who may know whom. A rule that is not checked here is a wish.
+//! Enforces the dependency rules between crates and the layout of the repository.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,7 +9,7 @@ use std::{
 
 use flotilla_chaos_tests::peers;
 
-/// What each of our crates may import of the others.
+/// The workspace crates that each workspace crate may depend on.
 const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 10] = [
     ("flotilla-panics-macros", &[]),
     ("flotilla-panics", &["flotilla-panics-macros"]),
@@ -38,7 +38,7 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
 }
 
-/// Returns which of our crates each of them depends on, for whatever purpose. Only the panic guard is for the tests of all.
+/// Returns the workspace dependencies of each crate, of any kind, except a dev-dependency on the panic guard.
 fn imports() -> BTreeMap<String, BTreeSet<String>> {
     let metadata = Command::new(env!("CARGO"))
         .args(["metadata", "--no-deps", "--offline", "--format-version=1"])
@@ -89,12 +89,12 @@ fn crates_have_only_their_allowed_dependencies() {
     for (name, imported) in &imports {
         let allowed = rules
             .get(name.as_str())
-            .unwrap_or_else(|| panic!("{name} is a new crate: say whom it may import"));
+            .unwrap_or_else(|| panic!("{name} is a new crate: list its allowed dependencies"));
         for other in imported {
             assert!(allowed.contains(&other.as_str()), "{name} must not import {other}");
         }
     }
-    assert_eq!(imports.len(), rules.len(), "a rule names a crate that is gone: {:?}", imports.keys());
+    assert_eq!(imports.len(), rules.len(), "a rule names a crate that does not exist: {:?}", imports.keys());
 }
 
 #[test]
@@ -118,21 +118,21 @@ fn the_cli_uses_the_node_crate_only_where_it_starts_nodes() {
         text.contains("flotilla_node").then(|| path.strip_prefix(&cli).unwrap().to_str().unwrap().to_owned())
     };
     let dependents: BTreeSet<_> = sources(&cli).into_iter().filter_map(uses_node_crate).collect();
-    assert!(dependents.contains("node.rs"), "it starts nodes: {dependents:?}");
+    assert!(dependents.contains("node.rs"), "node.rs must use flotilla_node to start nodes: {dependents:?}");
     for path in &dependents {
         assert!(
             matches!(path.as_str(), "node.rs" | "node/upgrade.rs" | "proxy.rs" | "dev.rs")
                 || path.starts_with("dev/")
-                // Compiled only for tests: they generate the pages of node settings and log fields.
+                // Compiled only for tests: they generate the reference docs for node settings and log fields.
                 || matches!(path.as_str(), "reference/fields.rs" | "reference/logs.rs"),
-            "cli/src/{path} knows flotilla_node"
+            "cli/src/{path} must not use flotilla_node"
         );
     }
 }
 
 #[test]
 fn the_data_plane_does_not_refer_to_the_control_plane() {
-    // Whose calls it carries is no secret to a test of it.
+    // The proxy's gRPC tests may use tonic as their client and server.
     let may_use_tonic = |path: &Path| path.ends_with("tests/it/grpc.rs") || path.ends_with("Cargo.toml");
     for (path, text) in sources(&root().join("node/proxy")) {
         for word in words(&text) {

@@ -25,7 +25,7 @@ async fn run(fleet: &TestFleet, command: &str) -> String {
     fleet.cli(command.split(' ')).await.assert_exit(0).stdout
 }
 
-/// The given fields of each item that a command lists.
+/// Runs a list command, and returns the given fields of each item.
 async fn list_fields(fleet: &TestFleet, command: &str, fields: &[&str]) -> BTreeSet<String> {
     let list: Value = serde_json::from_str(&run(fleet, &format!("{command} -o json")).await).unwrap();
     let row = |item: &Value| {
@@ -70,7 +70,7 @@ async fn one_restore_on_the_first_node_recovers_ports_certificates_secrets_and_b
     let bought_root = fleet.file("bought.pem", &bought_pem);
     fleet.file("bought.key", &bought_key);
     run(&fleet, "cert import bought --cert bought.pem --key bought.key").await;
-    // What exists so far is sealed with the previous data key from here on.
+    // From here on, the existing secrets are sealed with a previous data key.
     run(&fleet, "cluster ca rotate").await;
     fleet
         .cli(["cluster", "recovery-key", "create", "fra.key"])
@@ -164,7 +164,7 @@ async fn one_restore_on_the_first_node_recovers_ports_certificates_secrets_and_b
         .cli(format!("{restore} --yes").split(' '))
         .await
         .assert_exit(0)
-        .assert_contains("has all of it already");
+        .assert_contains("already matches the backup");
     assert_eq!(run(&fleet, "cluster recovery-key show").await, recipient);
 
     // The internal CA signs under its old name, and a renewal uses the old ACME account.
@@ -218,7 +218,7 @@ async fn users_keep_their_credentials_and_lost_nodes_gain_no_access() {
     enrol(&fleet, "eve", "--role admin").await;
     let ci = token(&fleet, "ci", "--role viewer --uses 5").await;
     let laptop = fleet.file("admin.toml", &run(&fleet, "context export fra").await);
-    assert_output(as_user(&fleet, "laptop", &format!("context add fra -f {laptop}")), 0, "kept");
+    assert_output(as_user(&fleet, "laptop", &format!("context add fra -f {laptop}")), 0, "saved");
     run(&fleet, "cluster token create").await;
     assert_output(as_user(&fleet, "bob", "cluster recovery-key create own.key"), 1, "needs the role admin");
     assert!(!fleet.directory().join("bob/own.key").exists());
@@ -231,7 +231,7 @@ async fn users_keep_their_credentials_and_lost_nodes_gain_no_access() {
     let (certificate, key) =
         (pem(node["own"].as_str().unwrap()), fs::read_to_string(trust.join("node.key")).unwrap());
     let lost = fleet.file("lost.toml", &format!("{head}certificate = {certificate:?}\nkey = {key:?}\n"));
-    assert_output(as_user(&fleet, "lost", &format!("context add fra -f {lost}")), 0, "kept");
+    assert_output(as_user(&fleet, "lost", &format!("context add fra -f {lost}")), 0, "saved");
     assert_output(as_user(&fleet, "lost", "cluster user list"), 0, "ann");
 
     run(&fleet, "context remove fra").await;
@@ -278,11 +278,11 @@ async fn users_keep_their_credentials_and_lost_nodes_gain_no_access() {
     run(&fleet, "cluster ca rotate --finish").await;
     assert_output(as_user(&fleet, "bob", "secret list"), 0, "");
     run(&fleet, "cluster user remove bob").await;
-    fleet.cli(restore()).await.assert_exit(0).assert_contains("has all of it already");
+    fleet.cli(restore()).await.assert_exit(0).assert_contains("already matches the backup");
     assert_output(as_user(&fleet, "bob", "secret list"), 1, "E0602");
 }
 
-/// A certificate in hexadecimal DER as PEM.
+/// Converts a certificate from hex-encoded DER to PEM.
 fn pem(hex: &str) -> String {
     use base64::{Engine as _, prelude::BASE64_STANDARD};
     let der: Vec<u8> =
@@ -308,7 +308,7 @@ async fn ports_are_restored_without_a_recovery_key_and_a_port_in_use_is_reported
         assert_eq!(whoami(fleet.node(0).port(port)).await.unwrap(), name);
     }
 
-    // A backup of version 0.2 has no recovery key, so its keys are named as missing.
+    // A backup of version 0.2 has no recovery key, so its keys are reported as missing.
     let released = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/released/0.2/fra.flotilla");
     fleet.cli(["cluster", "verify", released]).await.assert_exit(0).assert_contains("no recovery key");
     let plan = fleet.cli(["cluster", "restore", released, "--dry-run"]).await.assert_exit(1);

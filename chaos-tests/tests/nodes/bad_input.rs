@@ -1,4 +1,4 @@
-//! What is wrong is refused with the reason and an exit code for scripts, and nothing has changed.
+//! Invalid input is rejected with a reason and an exit code for scripts, and changes nothing.
 
 use std::{
     net::{SocketAddr, TcpListener},
@@ -15,7 +15,7 @@ use tokio::{io::AsyncWriteExt as _, net::TcpStream, task::JoinSet};
 
 use crate::PROGRAM;
 
-/// A fleet with the app `web`, which answers `good` at port 9000 of each node.
+/// A fleet with the app `web`, which responds with `good` on port 9000 of each node.
 struct Fixture {
     fleet: TestFleet,
     good: origin::Echo,
@@ -33,7 +33,7 @@ impl Fixture {
         spec::app("web", "9000", &[self.good.address()], "")
     }
 
-    /// Everything that a refused change must leave as it is.
+    /// Returns the state that a rejected change must not modify.
     async fn state(&self) -> String {
         let apps = self.fleet.cli(["app", "list", "-o", "json"]).await.assert_exit(0).json();
         let ports = self.fleet.cli(["app", "ports", "-o", "json"]).await.assert_exit(0).json();
@@ -57,8 +57,8 @@ async fn an_invalid_spec_is_rejected_with_its_location_and_the_reason() {
     for (spec, reason) in [
         (broken("listen", "lisen"), "lisen"),
         (broken("drain = \"2s\"", "drain = \"2 parsecs\""), "2 parsecs"),
-        (broken("drain = \"2s\"", "drain = 2"), "needs its unit"),
-        (broken("drain = \"2s\"", "drain = \"2\""), "needs its unit"),
+        (broken("drain = \"2s\"", "drain = 2"), "needs a unit"),
+        (broken("drain = \"2s\"", "drain = \"2\""), "needs a unit"),
         (broken("listen = [9000]", "listen = [99000]"), "99000"),
         (broken("listen = [9000]", "listen = [9000, 9000]"), "9000"),
         (broken("listen = [9000]", "listen = []"), "listen"),
@@ -95,7 +95,7 @@ async fn a_change_that_conflicts_with_the_fleet_is_rejected() {
 
     let taken = file("taken.toml", &spec::app("blog", "9000", &target, ""));
     check(fleet.cli(["app", "apply", "-f", &taken]).await, 1, "E0201").await;
-    // One app of a file is as bad as all of them.
+    // One conflicting app causes the whole file to be rejected.
     let half = spec::app("fine", "9100", &target, "") + &spec::app("blog", "9000", &target, "");
     check(fleet.apply(&half).await, 1, "E0201").await;
     let reserved = file("reserved.toml", &spec::app("ssh", "22", &target, ""));
@@ -125,7 +125,7 @@ async fn a_port_in_use_by_another_process_stops_the_rollout_before_traffic_shift
     for address in fixture.fleet.port(9000) {
         assert_eq!(whoami(address).await.unwrap(), "good", "at {address}");
     }
-    assert!(whoami(fixture.fleet.node(0).port(9001)).await.is_err(), "no node serves half of it");
+    assert!(whoami(fixture.fleet.node(0).port(9001)).await.is_err(), "no node serves the failed version");
     drop(held);
     fixture.fleet.apply(&new_spec).await.assert_exit(0);
     for address in fixture.fleet.port(9001) {
@@ -145,13 +145,13 @@ async fn an_unreachable_target_fails_the_rollout_at_its_deadline() {
     for address in fixture.fleet.port(9000) {
         assert_eq!(whoami(address).await.unwrap(), "good", "at {address}");
     }
-    // A new app with such a target takes no port from anybody.
+    // A new app with an unreachable target does not affect the ports of other apps.
     let spec = spec.replace("name = \"web\"", "name = \"new\"").replace("9000", "9002");
     fixture.fleet.apply(&spec).await.assert_exit(1).assert_contains(&dead.to_string());
     assert_eq!(whoami(fixture.fleet.node(0).port(9000)).await.unwrap(), "good");
 }
 
-/// Numbers that look random, the same for the same seed.
+/// A pseudo-random number generator, deterministic for a given seed.
 struct Xorshift(u64);
 
 impl Xorshift {
@@ -167,7 +167,7 @@ impl Xorshift {
         (0..length).map(|_| u8::try_from(self.below(256)).expect("below 256")).collect()
     }
 
-    /// A message as protobuf has them, with fields that may or may not be known, as deep as `depth`.
+    /// Generates a protobuf-like message with random field numbers, nested up to `depth` levels.
     fn message(&mut self, depth: u32) -> Vec<u8> {
         let mut message = Vec::new();
         for _ in 0..self.below(8) {
@@ -192,7 +192,7 @@ impl Xorshift {
     }
 }
 
-/// Every call of a node with messages that nobody meant, by somebody who may do everything.
+/// Calls every RPC method of a node with a random message, as a fully authorized client.
 async fn send_random_rpcs(address: SocketAddr, rng: &mut Xorshift) -> Result<(), Box<dyn std::error::Error>> {
     let stream = TcpStream::connect(address).await?;
     let (client, connection) = h2::client::handshake(stream).await?;
@@ -211,7 +211,7 @@ async fn send_random_rpcs(address: SocketAddr, rng: &mut Xorshift) -> Result<(),
         client = client.ready().await?;
         let (response, mut body) = client.send_request(request, false)?;
         body.send_data(framed.into(), true)?;
-        // Some watch for ever: what counts is that the node answers, and goes on.
+        // Watch calls never finish. The test only requires that the node keeps running.
         drop(tokio::time::timeout(Duration::from_millis(300), response).await);
     }
     Ok(())
@@ -226,7 +226,7 @@ async fn a_node_keeps_running_after_garbage_on_the_cluster_port() {
     let mut rng = Xorshift(seed);
     for round in 0..60 {
         if round % 3 == 0 {
-            // What is neither TLS nor HTTP/2, and what begins like one of them.
+            // Random bytes after a TLS prefix, after the HTTP/2 preface, or with no prefix.
             let mut stream = TcpStream::connect(address).await.unwrap();
             let prefix: &[u8] =
                 [b"\x16\x03\x01\x00\xff\x01".as_slice(), b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", b""]

@@ -1,4 +1,4 @@
-//! Load balancers that are told, or ask, where apps serve: real ones, in front of real nodes.
+//! Real load balancers in front of real nodes, which learn where apps serve by push or by polling.
 
 mod checks;
 mod delay;

@@ -1,4 +1,4 @@
-//! A new generation that answers one request in ten with 500 is caught at the canary and taken back.
+//! A new generation that responds with 500 to one request in ten is detected at the canary step and rolled back.
 
 use std::{
     net::SocketAddr,
@@ -25,7 +25,7 @@ use tokio::{
 
 use crate::PROGRAM;
 
-/// Answers one request per connection; every tenth with 500 where it `fails`.
+/// Starts an origin that serves one request per connection. With `fails`, every tenth response has status 500.
 async fn origin(fails: bool) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -36,7 +36,7 @@ async fn origin(fails: bool) -> SocketAddr {
             let (mut stream, _) = listener.accept().await.unwrap();
             sessions.spawn(async move {
                 let mut head = [0; 1024];
-                // A check that only connects is no request.
+                // A TCP health check connects without sending a request.
                 let Ok(1..) = stream.read(&mut head).await else { return };
                 let status = if fails && number % 10 == 0 { "500 Oh" } else { "200 OK" };
                 let response = format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
@@ -48,7 +48,7 @@ async fn origin(fails: bool) -> SocketAddr {
     address
 }
 
-/// One request from an address of this machine. The status.
+/// Sends one request from a loopback address derived from `client`, and returns the status code.
 async fn request(client: u64, node: SocketAddr) -> std::io::Result<String> {
     let [.., third, fourth] = client.to_be_bytes();
     let socket = TcpSocket::new_v4()?;
@@ -60,7 +60,7 @@ async fn request(client: u64, node: SocketAddr) -> std::io::Result<String> {
     Ok(response.split(' ').nth(1).unwrap_or_default().to_owned())
 }
 
-/// Some node has this line in its metrics.
+/// Succeeds if any node has this line in its metrics.
 async fn has_metric(fleet: &TestFleet, line: &str) -> Result<(), String> {
     let name = line.split('{').next().unwrap_or(line);
     let mut others = Vec::new();
@@ -86,21 +86,21 @@ async fn a_generation_that_rejects_its_clients_is_rolled_back() {
     };
     fleet.apply(&app("\"http:8080\"")).await.assert_exit(0);
     let load = Load::http(fleet.port(8080), "/").per_second(100).start();
-    // What clients do now is what the next version is compared with.
-    eventually("clients are answered", SOON, async || match load.finished() {
+    // This traffic is the baseline with which the next version is compared.
+    eventually("clients get responses", SOON, async || match load.finished() {
         200.. => Ok(()),
         count => Err(count),
     })
     .await;
-    // A header that a balancer would send, and that nobody does.
+    // Require a PROXY protocol header, which the clients do not send.
     let rejecting = "{ port = 8080, protocol = \"http\", proxy_protocol = \"require\", trusted_proxies = [\"127.0.0.0/8\"] }";
     fleet
         .apply(&app(rejecting))
         .await
         .assert_exit(1)
-        .assert_contains("were refused before they asked for anything");
+        .assert_contains("were refused before a request was read");
     let baseline = load.finished();
-    eventually("clients go on", SOON, async || match load.finished() - baseline {
+    eventually("the load continues", SOON, async || match load.finished() - baseline {
         100.. => Ok(()),
         count => Err(count),
     })
@@ -138,32 +138,32 @@ async fn a_generation_that_fails_one_request_in_ten_is_rolled_back_at_the_canary
         "[[app]]\nname = \"web\"\nlisten = [\"http:8080\"]\ntargets = [\"{bad}\"]\n{check}\n\
          rollout = {{ strategy = \"canary\", steps = [20, 100], min_healthy = \"30s\" }}\n"
     );
-    let monitored = eventually("the metrics show the bake", SOON * 2, async || {
+    let monitored = eventually("the metrics show the monitoring phase", SOON * 2, async || {
         has_metric(&fleet, "flotilla_rollout_phase{app=\"web\",phase=\"monitoring\"} 1").await
     });
     let (applied, ()) = tokio::join!(fleet.apply(&bad), monitored);
     let applied = applied.assert_exit(1);
     let (failures, successes) = (failed.load(SeqCst), ok.load(SeqCst));
-    eprintln!("{applied:?}\n{failures} requests failed, {successes} were answered well");
+    eprintln!("{applied:?}\n{failures} requests failed, {successes} succeeded");
     applied.assert_contains("rolled back");
     assert!((3..100).contains(&failures), "{failures} requests failed");
-    // The old generation has everything again: hundreds of answers later no further one was bad.
+    // The old generation has all traffic again, so hundreds of further requests must all succeed.
     let (before, baseline) = (failed.load(SeqCst), ok.load(SeqCst));
-    eventually("clients are answered", SOON, async || match ok.load(SeqCst) - baseline {
+    eventually("clients get responses", SOON, async || match ok.load(SeqCst) - baseline {
         300.. => Ok(()),
         more => Err(format!("{more} more")),
     })
     .await;
-    assert_eq!(failed.load(SeqCst), before, "the bad generation is asked no more");
+    assert_eq!(failed.load(SeqCst), before, "the bad generation receives no more requests");
     for line in ["rollouts_total{app=\"web\",result=\"rolled_back\"} 1", "rollout_in_progress{app=\"web\"} 0"]
     {
-        eventually("the metrics show the end", SOON, async || {
+        eventually("the metrics show the rollback", SOON, async || {
             has_metric(&fleet, &format!("flotilla_{line}")).await
         })
         .await;
     }
     stop.store(true, SeqCst);
     while let Some(client) = clients.join_next().await {
-        client.expect("no client saw anything but an answer");
+        client.expect("every request got a response");
     }
 }

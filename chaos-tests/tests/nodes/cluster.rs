@@ -1,4 +1,4 @@
-//! How nodes become a cluster, and who votes in it.
+//! Cluster formation and voter selection.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -15,7 +15,7 @@ fn zone(number: usize) -> NodeSettings {
     NodeSettings { zone: format!("z{number}"), ..NodeSettings::default() }
 }
 
-/// The role of each node, as the cluster's status says.
+/// Returns the role of each node, from `cluster status`.
 async fn roles(fleet: &TestFleet) -> BTreeMap<String, String> {
     let status = fleet.cli(["cluster", "status", "-o", "json"]).await.assert_exit(0).json();
     let text = |value: &serde_json::Value| value.as_str().unwrap().to_owned();
@@ -111,13 +111,17 @@ async fn operators_can_change_the_voters_and_transfer_leadership() {
         .await;
     };
     wait_for_voters(["n1", "n2", "n3"]).await;
-    fleet.cli(["cluster", "transfer-leader", "n2"]).await.assert_exit(0).assert_contains("n2 leads");
+    fleet
+        .cli(["cluster", "transfer-leader", "n2"])
+        .await
+        .assert_exit(0)
+        .assert_contains("n2 is now the leader");
     assert_eq!(fleet.leader().await, 1);
     fleet
         .cli(["cluster", "transfer-leader", "n4"])
         .await
         .assert_exit(1)
-        .assert_contains("node n4 has no vote");
+        .assert_contains("node n4 is not a voter");
     fleet.cli(["cluster", "demote", "n2"]).await.assert_exit(0);
     wait_for_voters(["n1", "n3", "n4"]).await;
     fleet.cli(["cluster", "promote", "n2"]).await.assert_exit(0);
@@ -133,7 +137,7 @@ async fn nodes_with_join_addresses_join_automatically() {
     for number in 2..=3 {
         fleet.add(NodeSettings { join: vec![seed], ..zone(number) }).await;
     }
-    // They wait for a cluster to be there, and do not make one of their own.
+    // The other nodes wait for the cluster to exist, and do not create their own.
     fleet.init(first).await;
     fleet.wait_until_settled().await;
 }
@@ -146,7 +150,7 @@ async fn a_cluster_member_rejects_init_and_join() {
     fleet.init(other_cluster).await;
     let member = fleet.node(0).cluster_address().to_string();
     fleet.cli_at(other_cluster, ["cluster", "join", &member]).await.assert_exit(1).assert_contains("E0501");
-    // Nor does a node make one that was told which to join.
+    // A node that has joined through its join addresses also rejects `init`.
     let seeds = vec![fleet.node(0).cluster_address()];
     let third = fleet.add(NodeSettings { join: seeds, ..zone(1) }).await;
     eventually("the third node joins by itself", SOON, async || {
@@ -180,17 +184,17 @@ async fn a_new_leader_is_elected_after_the_leader_is_killed() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let old = fleet.leader().await;
     fleet.node_mut(old).kill();
-    let new = eventually("another node leads", Duration::from_secs(10), async || {
+    let new = eventually("another node is the leader", Duration::from_secs(10), async || {
         let new = fleet.leader().await;
-        (new != old).then_some(new).ok_or("the dead one is still believed to lead")
+        (new != old).then_some(new).ok_or("the killed node is still reported as the leader")
     })
     .await;
     fleet.node_mut(old).start().await;
     fleet.wait_until_settled().await;
-    assert_eq!(fleet.leader().await, new, "the old leader follows when it returns");
+    assert_eq!(fleet.leader().await, new, "the old leader returns as a follower");
 }
 
-/// As a playbook does it. The fourth node comes later.
+/// Runs `cluster init` on three nodes at once, as a playbook would. The fourth node starts later.
 #[tokio::test]
 async fn concurrent_inits_create_a_single_cluster() {
     let mut fleet = TestFleet::empty(PROGRAM);

@@ -1,6 +1,6 @@
-//! The dashboard in a real browser: one glance, clicks, a thousand apps, and nodes that die meanwhile.
+//! Tests the dashboard in a real browser: the status headline, actions, a thousand apps, and node failures.
 //!
-//! `PICTURES=DIR` keeps pictures of what the tests saw.
+//! `PICTURES=DIR` saves screenshots in that directory.
 
 use std::{env, fmt::Write as _, path::PathBuf};
 
@@ -46,13 +46,13 @@ async fn the_headline_shows_the_health_of_the_fleet() {
     let leader = fleet.leader().await;
     browser.set_viewport(1280, 1100, "light").await;
     browser.open(&dashboard_url(&fleet, leader)).await;
-    browser.wait_until("it is calm", &headline_is("All is well")).await;
+    browser.wait_until("the fleet is healthy", &headline_is("All is well")).await;
     browser
-        .wait_until("the curve moves", "document.querySelector('[data-app=web]').innerText.includes('/s')")
+        .wait_until("the rate is shown", "document.querySelector('[data-app=web]').innerText.includes('/s')")
         .await;
     save_screenshot(&mut browser, "calm").await;
 
-    // What a node sees of the targets is one click away, and the address leads there.
+    // One click opens the app's details, with each node's view of the targets, and updates the URL.
     browser.click("[data-app=web] button").await;
     browser
         .wait_until(
@@ -61,28 +61,28 @@ async fn the_headline_shows_the_health_of_the_fleet() {
         )
         .await;
     browser
-        .wait_until("requests come", "document.querySelector('#app .feed li')?.innerText.includes('GET')")
+        .wait_until("requests appear", "document.querySelector('#app .feed li')?.innerText.includes('GET')")
         .await;
     save_screenshot(&mut browser, "app").await;
     assert!(browser.evaluate("location.hash").await.as_str().unwrap().contains("web"));
     browser.press("Escape").await;
-    browser.wait_until("the app is closed", "!document.querySelector('#app').open").await;
+    browser.wait_until("the app details are closed", "!document.querySelector('#app').open").await;
 
     let follower = (leader + 1) % 3;
     let name = fleet.node(follower).name().to_owned();
     load.stop().await;
     fleet.node_mut(follower).kill();
-    browser.wait_until("it can wait", &headline_is("This can wait until morning")).await;
+    browser.wait_until("the fleet is degraded", &headline_is("This can wait until morning")).await;
     assert!(browser.text("#reasons").await.contains(&format!("{name} does not answer")));
     save_screenshot(&mut browser, "morning").await;
     fleet.node_mut(follower).start().await;
-    browser.wait_until("it is calm again", &headline_is("All is well")).await;
+    browser.wait_until("the fleet is healthy again", &headline_is("All is well")).await;
 
-    // The one that shows the page.
+    // Kill the node that serves the dashboard.
     fleet.node_mut(leader).kill();
-    browser.wait_until("it is said who is gone", &headline_is("This node does not answer")).await;
+    browser.wait_until("the lost connection is shown", &headline_is("This node does not answer")).await;
     fleet.node_mut(leader).start().await;
-    browser.wait_until("the page goes on by itself", &headline_is("All is well")).await;
+    browser.wait_until("the dashboard reconnects", &headline_is("All is well")).await;
     assert_eq!(browser.errors, Vec::<String>::new());
 }
 
@@ -96,7 +96,7 @@ async fn an_unreachable_target_is_shown_as_a_red_row() {
     browser.open(&dashboard_url(&fleet, 0)).await;
     browser
         .wait_until(
-            "there is no trouble",
+            "all targets are reachable",
             "document.querySelector('#reach-none').innerText.includes('every target')",
         )
         .await;
@@ -108,7 +108,7 @@ async fn an_unreachable_target_is_shown_as_a_red_row() {
     drop(target);
     browser
         .wait_until(
-            "it is gone for all",
+            "all cells are red",
             "document.querySelectorAll('#reach .cell[data-tone=bad]').length === 3",
         )
         .await;
@@ -134,33 +134,36 @@ async fn each_action_needs_one_confirmation() {
     browser.open(&dashboard_url(&fleet, 0)).await;
     let rollout_is =
         |state: &str| format!("document.querySelector('[data-rollout=web]')?.innerText.includes({state:?})");
-    browser.wait_until("it is on its way", &rollout_is("progressing")).await;
+    browser.wait_until("the rollout is in progress", &rollout_is("progressing")).await;
     save_screenshot(&mut browser, "rollout").await;
 
     browser.click("[aria-label='Pause the rollout of web']").await;
-    browser.wait_until("it asks", "document.querySelector('#ask').open").await;
+    browser.wait_until("the confirmation dialog opens", "document.querySelector('#ask').open").await;
     save_screenshot(&mut browser, "question").await;
-    // Whoever only presses Enter leaves it.
+    // Pressing Enter cancels the action.
     browser.press("Enter").await;
-    browser.wait_until("nothing is asked any more", "!document.querySelector('#ask').open").await;
+    browser.wait_until("the confirmation dialog closes", "!document.querySelector('#ask').open").await;
     let listed = fleet.cli(["rollout", "list", "-o", "json"]).await.assert_exit(0);
     assert!(!listed.stdout.contains("paused"), "{listed}");
     browser.click("[aria-label='Pause the rollout of web']").await;
     browser.click("#ask-yes").await;
-    browser.wait_until("it is paused", &rollout_is("paused")).await;
+    browser.wait_until("the rollout is paused", &rollout_is("paused")).await;
     browser.click("[aria-label='Abort the rollout of web']").await;
     browser.click("#ask-yes").await;
-    browser.wait_until("it is over", "document.querySelector('#rollouts-part').hidden").await;
+    browser.wait_until("the rollout has ended", "document.querySelector('#rollouts-part').hidden").await;
 
     browser.click("[aria-label='Drain n2']").await;
     browser.click("#ask-yes").await;
     browser
-        .wait_until("it drains", "document.querySelector('[data-node=n2]').innerText.includes('Undrain')")
+        .wait_until(
+            "n2 is draining",
+            "document.querySelector('[data-node=n2]').innerText.includes('Undrain')",
+        )
         .await;
     browser.click("[aria-label='Undrain n2']").await;
     browser.click("#ask-yes").await;
     browser
-        .wait_until("it is back", "document.querySelector('[data-node=n2] [aria-label=\"Drain n2\"]')")
+        .wait_until("n2 is ready", "document.querySelector('[data-node=n2] [aria-label=\"Drain n2\"]')")
         .await;
     assert_eq!(browser.errors, Vec::<String>::new());
 }
@@ -187,15 +190,15 @@ async fn a_thousand_apps_can_be_searched_with_the_keyboard() {
     save_screenshot(&mut browser, "phone").await;
     browser.press("/").await;
     browser.type_text("app-07").await;
-    browser.wait_until("they are found", "document.querySelectorAll('#apps tr').length === 50").await;
+    browser.wait_until("the list is filtered", "document.querySelectorAll('#apps tr').length === 50").await;
     browser.type_text("31").await;
-    browser.wait_until("one is found", "document.querySelectorAll('#apps tr').length === 1").await;
-    // How long the page holds the browser up when everything is drawn anew.
+    browser.wait_until("one app matches", "document.querySelectorAll('#apps tr').length === 1").await;
+    // Measure how long a full re-render blocks the browser.
     let render_script = "new Promise(done => { const at = performance.now(); \
                  document.querySelector('#apps-find').dispatchEvent(new Event('input')); \
                  requestAnimationFrame(() => setTimeout(() => done(performance.now() - at))); })";
     let took = browser.evaluate(render_script).await.as_f64().unwrap();
-    eprintln!("drawn in {took:.0} ms");
+    eprintln!("rendered in {took:.0} ms");
     assert_eq!(browser.errors, Vec::<String>::new());
 }
 
@@ -203,23 +206,23 @@ async fn a_thousand_apps_can_be_searched_with_the_keyboard() {
 async fn unauthenticated_users_need_a_token_and_cross_origin_requests_are_refused() {
     let mut fleet = TestFleet::start(PROGRAM, 1).await;
     let node = fleet.node(0).admin_address();
-    // Names of two websites, both bound to the address of the node.
+    // Two host names that both resolve to the node's address.
     let hosts = format!("MAP fleet.example {0}, MAP evil.example {0}", node.ip());
     let Some(mut browser) = Browser::start(&hosts).await else { return };
     browser.set_viewport(1000, 700, "light").await;
     browser.open("http://fleet.example:7401/").await;
-    browser.wait_until("it asks who is there", "document.querySelector('#enter').offsetParent").await;
+    browser.wait_until("the login form is shown", "document.querySelector('#enter').offsetParent").await;
     save_screenshot(&mut browser, "enter").await;
     let token = fleet.cli(["cluster", "user", "add", "ann", "--role", "viewer"]).await.assert_exit(0).stdout;
     browser.click("#token").await;
     browser.type_text(token.trim()).await;
     browser.press("Enter").await;
-    browser.wait_until("she sees the fleet", "document.querySelector('[data-node=n1]')").await;
+    browser.wait_until("the fleet is shown", "document.querySelector('[data-node=n1]')").await;
     assert!(browser.text("#who").await.contains("ann"));
-    // She may only look.
+    // A viewer has no action buttons.
     assert_eq!(browser.evaluate("document.querySelector('[data-node=n1] button').hidden").await, true);
 
-    // What a page elsewhere can send without being asked first, on the machine of somebody who may do everything.
+    // Cross-origin requests that need no CORS preflight, sent from a machine that has admin access.
     let other_origin = origin::Http::start("elsewhere");
     browser.open(&format!("http://{}/", other_origin.address())).await;
     for kind in ["text/plain", "application/x-www-form-urlencoded"] {
@@ -264,17 +267,20 @@ async fn regions_are_listed_whether_they_are_healthy_unresponsive_or_not_a_fleet
     };
     browser.set_viewport(1280, 800, "light").await;
     browser.open(&dashboard_url(&fleet, 0)).await;
-    for (region, text) in
-        [("test", "All is well"), ("ams", "carries 1 app"), ("sin", "no answer"), ("syd", "no dashboard")]
-    {
+    for (region, text) in [
+        ("test", "All is well"),
+        ("ams", "carries 1 app"),
+        ("sin", "no response"),
+        ("syd", "not a Flotilla dashboard"),
+    ] {
         browser.wait_until(text, &region_contains(region, text)).await;
     }
     save_screenshot(&mut browser, "regions").await;
     drop(web);
     browser
-        .wait_until("the trouble of another region is named", &region_contains("ams", "web serves nowhere"))
+        .wait_until("the other region's problem is shown", &region_contains("ams", "web serves nowhere"))
         .await;
     ams.cli(["cluster", "user", "remove", "fra"]).await.assert_exit(0);
-    browser.wait_until("the token is of no use any more", &region_contains("ams", "Nothing is known")).await;
+    browser.wait_until("the token is revoked", &region_contains("ams", "Nothing is known")).await;
     assert_eq!(browser.errors, Vec::<String>::new());
 }

@@ -1,4 +1,4 @@
-//! What `deploy/` ships is read by the programs it is for, and what the pages say is true.
+//! Validates the files in `deploy/` with the programs that consume them, and tests the examples in the docs.
 
 use std::{
     collections::BTreeSet,
@@ -45,7 +45,7 @@ fn the_node_configs_form_one_region_of_three_nodes_in_three_zones() {
             .map(|other| &other.cluster_advertise)
             .filter(|&address| *address != node.cluster_advertise)
             .collect();
-        assert_eq!(node.join.iter().collect::<BTreeSet<_>>(), others, "{} looks for the others", node.name);
+        assert_eq!(node.join.iter().collect::<BTreeSet<_>>(), others, "{} must list its peers", node.name);
     }
 }
 
@@ -88,7 +88,7 @@ fn haproxy_accepts_its_examples() {
 fn nginx_accepts_its_example() {
     let Some(nginx) = peers::program("nginx") else { return };
     let directory = tempfile::tempdir().unwrap();
-    // Where Debian's nginx writes by default, only root may.
+    // Only root can write to the default paths of Debian's nginx.
     let settings = format!("pid {}/pid; error_log stderr;", directory.path().display());
     assert_succeeds(
         Command::new(nginx)
@@ -117,7 +117,7 @@ fn every_balancer_example_quotes_the_listener_of_the_shipped_app() {
         let text = fs::read_to_string(deploy_path(&format!("load-balancer/{name}"))).unwrap();
         assert!(
             text.lines().any(|line| line.trim_start_matches("# ") == listen),
-            "{name} has another `listen`"
+            "{name} has a different `listen` line"
         );
     }
 }
@@ -133,7 +133,7 @@ fn the_kubernetes_manifests_and_their_node_config_are_valid() {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(file.path(), settings.collect::<Vec<_>>().join("\n")).unwrap();
     let mut settings = ConfigFile::read(file.path()).unwrap();
-    // As the environment of the pod says it.
+    // In a pod, an environment variable sets this.
     settings.cluster.advertise = Some("flotilla-0.flotilla:7400".to_owned());
     assert_eq!(settings.resolve().unwrap().join.len(), 3);
 }
@@ -145,7 +145,7 @@ fn systemd_accepts_the_unit_and_the_drop_in_for_a_local_nginx() {
     let drop_in_dir = directory.path().join("flotilla.service.d");
     fs::create_dir(&drop_in_dir).unwrap();
     fs::copy(deploy_path("load-balancer/nginx-beside-node.conf"), drop_in_dir.join("nginx.conf")).unwrap();
-    // It looks for the program too.
+    // `systemd-analyze verify` also checks that the binary exists.
     let unit = fs::read_to_string(deploy_path("flotilla.service")).unwrap();
     let unit = unit.replace("/usr/bin/flotilla", PROGRAM);
     let file = directory.path().join("flotilla.service");
@@ -156,7 +156,7 @@ fn systemd_accepts_the_unit_and_the_drop_in_for_a_local_nginx() {
 #[test]
 fn the_systemd_unit_is_hardened() {
     let Some(analyze) = peers::program("systemd-analyze") else { return };
-    // In tenths; more is an error.
+    // The threshold is the exposure score in tenths; a higher score fails the command.
     assert_succeeds(
         Command::new(analyze)
             .args(["security", "--offline=true", "--no-pager", "--threshold=20"])

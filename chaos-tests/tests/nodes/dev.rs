@@ -1,4 +1,4 @@
-//! `flotilla dev` is the first thing that anybody runs: what it prints must work, and nothing may stay.
+//! Tests `flotilla dev`, the first command that users run: the commands it prints must work, and it must clean up on exit.
 
 use std::{
     fs::Permissions,
@@ -30,7 +30,7 @@ impl DevProcess {
     fn start(extra_args: &[&str]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         std::fs::create_dir(directory.path().join("tmp")).unwrap();
-        // A browser that only notes where it was sent.
+        // A fake browser that only records the URL.
         let browser = directory.path().join("browser");
         std::fs::write(&browser, "#!/bin/sh\nprintf %s \"$1\" >\"$0.sent\"\n").unwrap();
         std::fs::set_permissions(&browser, Permissions::from_mode(0o755)).unwrap();
@@ -56,11 +56,11 @@ impl DevProcess {
         read("stdout") + &read("stderr")
     }
 
-    /// Everything that is printed, once the last line of it is.
+    /// Waits for the last line of the banner, and returns all output so far.
     async fn banner(&mut self) -> String {
         eventually("the banner is printed", START_TIMEOUT, async || {
             let output = self.output();
-            assert_eq!(self.process.try_wait().unwrap(), None, "it ended: {output}");
+            assert_eq!(self.process.try_wait().unwrap(), None, "dev exited early: {output}");
             if output.contains("Ctrl-C") { Ok(output) } else { Err(output) }
         })
         .await
@@ -75,28 +75,30 @@ impl DevProcess {
     }
 
     async fn wait_for_exit(&mut self) -> Option<i32> {
-        eventually("dev ends", START_TIMEOUT, async || self.process.try_wait().unwrap().ok_or("it runs"))
-            .await
-            .code()
+        eventually("dev exits", START_TIMEOUT, async || {
+            self.process.try_wait().unwrap().ok_or("still running")
+        })
+        .await
+        .code()
     }
 }
 
 impl Drop for DevProcess {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("flotilla dev said:\n{}", self.output());
+            eprintln!("output of flotilla dev:\n{}", self.output());
         }
-        // Nodes that are left notice that their parent is gone, or a test has failed that says so.
+        // Remaining nodes exit when their parent dies; a test below checks that.
         drop(self.process.kill());
         drop(self.process.wait());
     }
 }
 
-/// The first of `count` ports that nobody uses on the addresses of three nodes. Below the range from which
-/// the kernel picks, so that no connection takes one in between.
+/// Returns the first of `count` consecutive ports that are free on the addresses of all three nodes. They are below the
+/// ephemeral range, so that no outgoing connection takes one in the meantime.
 fn free_ports(count: u16) -> u16 {
     let free = |port| (1..=3).all(|node| TcpListener::bind((Ipv4Addr::new(127, 0, 0, node), port)).is_ok());
-    // Ten apart, so that tests that run at the same time do not choose the same ones.
+    // Candidates are ten apart, so that concurrent tests do not choose the same ports.
     let slot = NEXT_PORT_SLOT.fetch_add(1, Ordering::Relaxed) + std::process::id();
     let candidates = (0..1_400).map(|offset| 10_000 + u16::try_from((slot + offset) % 1_400).unwrap() * 10);
     candidates.into_iter().find(|port| (*port..port + count).all(free)).expect("a free port")
@@ -108,7 +110,7 @@ fn descendants(parent: i32) -> Vec<i32> {
         let Some(pid) = entry.unwrap().file_name().to_str().and_then(|name| name.parse().ok()) else {
             continue;
         };
-        // The name of the program may hold spaces and brackets; what follows its last bracket does not.
+        // The command name may contain spaces and parentheses; the fields after the last parenthesis do not.
         let Ok(stat) = std::fs::read_to_string(format!("/proc/{pid}/stat")) else { continue };
         let after = stat.rsplit(") ").next().unwrap();
         if after.split(' ').nth(1) == Some(&parent.to_string()) {
@@ -119,13 +121,13 @@ fn descendants(parent: i32) -> Vec<i32> {
     found
 }
 
-/// A process that has ended and that nobody has asked for is still listed, as `Z`.
+/// Whether the process exists and is not a zombie (state `Z`).
 fn is_alive(pid: i32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"));
     stat.is_ok_and(|stat| !stat.rsplit(") ").next().unwrap().starts_with('Z'))
 }
 
-/// The commands under `try`, without what is said about them.
+/// Extracts the commands in the `try` section of the banner, without their comments.
 fn commands(banner: &str) -> Vec<String> {
     let lines = banner
         .lines()
@@ -144,11 +146,11 @@ async fn the_commands_that_dev_prints_work_and_ctrl_c_cleans_up() {
     for kind in kinds {
         assert!(commands.iter().any(|command| command.contains(kind)), "`{kind}` is not in {commands:?}");
     }
-    // Into one terminal, one after the other.
+    // Run them in order in one shell, as if pasted into a terminal.
     let pasted = format!("set -ex\n{}", commands.join("\n"));
     let output = tokio::process::Command::new("sh").args(["-c", &pasted]).output().await.unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    // The last command killed the leader, which dev starts again.
+    // The last command killed the leader, which dev restarts.
     eventually("the first command works again", START_TIMEOUT, async || {
         let curl = tokio::process::Command::new("sh").args(["-c", &commands[0]]).output().await.unwrap();
         if curl.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&curl.stderr).into_owned()) }
@@ -161,16 +163,16 @@ async fn the_commands_that_dev_prints_work_and_ctrl_c_cleans_up() {
     let code = dev.wait_for_exit().await;
     assert_eq!(code, Some(0), "{}", dev.output());
     let left: Vec<_> = processes.into_iter().filter(|&pid| is_alive(pid)).collect();
-    assert!(left.is_empty(), "processes are left: {left:?}");
+    assert!(left.is_empty(), "leftover processes: {left:?}");
     let left: Vec<_> = std::fs::read_dir(dev.directory.path().join("tmp")).unwrap().collect();
-    assert!(left.is_empty(), "files are left: {left:?}");
+    assert!(left.is_empty(), "leftover files: {left:?}");
 }
 
 #[tokio::test]
 async fn dev_with_the_open_flag_opens_the_dashboard_in_a_browser() {
     let mut dev = DevProcess::start(&["--open"]);
     dev.banner().await;
-    let url = eventually("a browser is sent", START_TIMEOUT, async || {
+    let url = eventually("the browser is launched", START_TIMEOUT, async || {
         std::fs::read_to_string(dev.directory.path().join("browser.sent")).map_err(|err| err.to_string())
     })
     .await;
@@ -187,9 +189,9 @@ async fn nodes_do_not_outlive_a_dev_that_is_killed() {
     assert!(processes.len() >= 3, "{processes:?}");
     dev.signal(Signal::SIGKILL);
     dev.wait_for_exit().await;
-    eventually("the nodes end", Duration::from_secs(20), async || {
+    eventually("the nodes exit", Duration::from_secs(20), async || {
         let left: Vec<_> = processes.iter().filter(|&&pid| is_alive(pid)).collect();
-        left.is_empty().then_some(()).ok_or(format!("{left:?} run"))
+        left.is_empty().then_some(()).ok_or(format!("still running: {left:?}"))
     })
     .await;
 }

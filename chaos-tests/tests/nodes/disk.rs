@@ -1,4 +1,4 @@
-//! Data directories that are not what their node left: never served from in silence.
+//! A node detects a data directory that is corrupt or in use, and never serves from it silently.
 
 use std::{
     fs,
@@ -43,9 +43,9 @@ async fn a_node_with_a_truncated_log_keeps_serving_and_rejoins_as_a_new_member()
     truncate(&node.data_dir().join("log/db"));
     node.start().await;
     let serves = async |fleet: &TestFleet| whoami(fleet.node(2).port(9000)).await.map(drop);
-    eventually("it serves what it served last", SOON, async || serves(&fleet).await).await;
-    eventually("it is another member", SOON, async || match id(&fleet).await {
-        None => Err("it is none".to_owned()),
+    eventually("the node serves its last known state", SOON, async || serves(&fleet).await).await;
+    eventually("the node has a new member id", SOON, async || match id(&fleet).await {
+        None => Err("not a member".to_owned()),
         same if same == before => Err(format!("{same:?}")),
         Some(_) => Ok(()),
     })
@@ -78,7 +78,7 @@ async fn a_truncated_snapshot_is_detected_and_no_state_is_lost() {
     let padding = format!("description = \"{}\"", "x".repeat(900_000));
     let file = fleet.file("large.toml", &spec::app("web", "9000", &[echo.address()], &padding));
     for _ in 0..40 {
-        // Entries of this size can cost a debug build its leader for a moment.
+        // Entries of this size can briefly leave a debug build without a leader.
         eventually("the change is rejected by the leader", 2 * SOON, async || {
             let output = fleet.cli(["app", "apply", "-f", &file, "--if-version", "99"]).await;
             if output.stderr.contains("E0302") { Ok(()) } else { Err(output.to_string()) }
@@ -87,7 +87,7 @@ async fn a_truncated_snapshot_is_detected_and_no_state_is_lost() {
     }
     for node in fleet.nodes() {
         let data_dir = node.data_dir();
-        eventually("a snapshot is taken", SOON, async || snapshots(&data_dir).pop().ok_or("there is none"))
+        eventually("a snapshot is taken", SOON, async || snapshots(&data_dir).pop().ok_or("no snapshot"))
             .await;
     }
     let before = version_and_digest(&fleet, 0).await;
@@ -96,15 +96,15 @@ async fn a_truncated_snapshot_is_detected_and_no_state_is_lost() {
     fleet.node_mut(2).kill();
     truncate(&snapshots(&data_dir).pop().unwrap());
     fleet.node_mut(2).start().await;
-    eventually("it is noticed", SOON, async || {
-        fleet.node(2).log().contains("snapshot damaged").then_some(()).ok_or("nothing is said")
+    eventually("the corrupt snapshot is detected", SOON, async || {
+        fleet.node(2).log().contains("snapshot damaged").then_some(()).ok_or("not in the log")
     })
     .await;
     fleet.wait_until_settled().await;
     assert_eq!(version_and_digest(&fleet, 2).await, before);
 }
 
-/// Version and digest of the app, as one node knows them.
+/// Returns the version and digest of the app `web`, as reported by one node.
 async fn version_and_digest(fleet: &TestFleet, node: usize) -> (serde_json::Value, serde_json::Value) {
     let described = fleet.cli_at(node, ["app", "describe", "web", "-o", "json"]).await.assert_exit(0).json();
     (described["app"]["version"].clone(), described["digest"].clone())

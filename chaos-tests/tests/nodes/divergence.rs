@@ -1,4 +1,5 @@
-//! Disks that go back in time, and recoveries beside a live quorum. The simulation has many more orders of the same events.
+//! Data directories restored from old copies, and disaster recovery while a quorum is still alive. The simulation
+//! covers many more orderings of the same events.
 
 use std::{fs, process::Command, time::Duration};
 
@@ -44,7 +45,7 @@ fn app(name: &str, port: u16, origin: &origin::Echo) -> String {
     spec::app(name, &port.to_string(), &[origin.address()], "")
 }
 
-/// Waits until the status, as `node` answers it, meets a condition.
+/// Waits until the cluster status reported by `node` meets a condition.
 async fn wait_for_status(
     fleet: &TestFleet,
     node: usize,
@@ -58,7 +59,7 @@ async fn wait_for_status(
     .await
 }
 
-/// Waits until `node` has written down that the member `name` has everything that is committed now.
+/// Waits until `node` has persisted that the member `name` has reached the current commit index.
 async fn wait_for_persisted_progress(fleet: &TestFleet, node: usize, name: &str) {
     let status = wait_for_status(fleet, 0, "three voters", |status| status["voters"] == 3).await;
     let (id, file) =
@@ -77,7 +78,7 @@ fn member<'a>(status: &'a Value, name: &str) -> &'a Value {
     nodes.into_iter().find(|node| node["name"] == name).unwrap_or(&Value::Null)
 }
 
-/// Waits until all three nodes vote, and there are so many alarms, each with an id.
+/// Waits until all three voters are live and there are `count` alarms, each with an id.
 async fn wait_for_alarms(fleet: &TestFleet, count: usize) -> Vec<Value> {
     let has_alarms =
         |alarms: &Vec<Value>| alarms.len() == count && alarms.iter().all(|alarm| alarm["id"].is_u64());
@@ -126,7 +127,7 @@ async fn a_quorum_of_restored_disks_wins_and_lost_changes_can_be_reapplied() {
     assert!(metrics.contains("\nflotilla_cluster_alarms 1"), "{metrics}");
     assert!(fleet.node(0).log().contains("the store has diverged"));
 
-    // The alarm outlasts a restart, and any node passes the question on to the one with the store.
+    // The alarm survives a restart, and any node forwards the request to the node that has the old store.
     fleet.node_mut(0).kill();
     fleet.node_mut(0).start().await;
     assert_eq!(wait_for_alarms(&fleet, 1).await, raised);
@@ -178,7 +179,7 @@ async fn a_node_keeps_its_settings_and_its_clients_however_its_store_is_lost() {
             let n3 = member(status, "n3");
             n3["id"] != id && n3["state"] == state && n3["applied"] == status["commit"]
         };
-        let status = wait_for_status(fleet, 0, &format!("n3 is back, and {state}"), is_back).await;
+        let status = wait_for_status(fleet, 0, &format!("n3 has rejoined and is {state}"), is_back).await;
         assert_eq!((&status["voters"], &status["alarms"]), (&2.into(), &Value::Array(Vec::new())));
         id = member(&status, "n3")["id"].clone();
     };
@@ -205,7 +206,7 @@ async fn a_node_keeps_its_settings_and_its_clients_however_its_store_is_lost() {
     has_rejoined(&fleet, "draining").await;
 }
 
-/// Applies an app through `node`, as soon as that accepts changes.
+/// Applies an app through `node`, retrying until the node accepts writes.
 async fn apply_at(fleet: &TestFleet, node: usize, name: &str, port: &str, origin: &origin::Http) {
     let file = fleet.file("app.toml", &spec::app(name, port, &[origin.address()], ""));
     eventually(&format!("{name} is applied"), SOON, async || {
@@ -319,24 +320,24 @@ async fn after_a_recovery_nodes_join_with_empty_and_older_disks_and_keep_their_s
     let commit = fleet.cli(["cluster", "status", "-o", "json"]).await.json()["commit"].as_u64();
     let has_all =
         |status: &Value| member(status, "n3")["applied"].as_u64() >= commit && status["voters"] == 3;
-    wait_for_status(&fleet, 0, "n3 knows of the cordon", has_all).await;
+    wait_for_status(&fleet, 0, "n3 has applied the cordon", has_all).await;
     wait_for_persisted_progress(&fleet, 2, "n2").await;
     fleet.node_mut(0).kill();
     fleet.node_mut(0).wipe();
     restore(&mut fleet, 1);
-    // Alone with n3 it would make a majority, were it not known to be outdated.
+    // n2 and n3 would form a majority if n2 were not known to be outdated.
     fleet.node_mut(1).start().await;
     recover(&fleet, 2).await;
     wait_for_members_at(&fleet, 2, 2).await;
     fleet.node_mut(0).start().await;
     let is_back = |status: &Value| member(status, "n1")["state"] == "cordoned" && status["votersLive"] == 3;
-    assert_eq!(wait_for_status(&fleet, 2, "n1 is back, and cordoned", is_back).await["health"], "healthy");
+    assert_eq!(wait_for_status(&fleet, 2, "n1 rejoins as cordoned", is_back).await["health"], "healthy");
     let tokens = fleet.cli_at(2, ["cluster", "token", "list", "-o", "json"]).await.assert_exit(0).json();
-    assert_eq!(tokens["items"], Value::Array(Vec::new()), "no invitation outlasts the return of its node");
+    assert_eq!(tokens["items"], Value::Array(Vec::new()), "a join token is removed when its node rejoins");
 }
 
 async fn recover(fleet: &TestFleet, node: usize) {
-    eventually("the node finds that it has no quorum", SOON + Duration::from_secs(10), async || {
+    eventually("the node detects that it has no quorum", SOON + Duration::from_secs(10), async || {
         let output = fleet.cli_at(node, ["cluster", "recover", "--yes"]).await;
         if output.code == Some(0) { Ok(()) } else { Err(output) }
     })

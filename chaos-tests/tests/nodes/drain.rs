@@ -1,7 +1,7 @@
-//! Nodes that are drained, removed and replaced, under load: nobody notices.
+//! Nodes are drained, removed and replaced under load, without failed requests.
 //!
-//! What no load balancer does by itself, because it is not told or has no check that says "send nothing
-//! new", the test does as an operator would: it changes the balancer's file when the node is a lame duck.
+//! If a load balancer gets no updates from the fleet and has no health check that stops new connections, the test does
+//! what an operator would: it edits the balancer's configuration when the node becomes a lame duck.
 
 use std::{
     fs::{self, File},
@@ -33,7 +33,7 @@ struct Balancer {
 }
 
 impl Balancer {
-    /// What it says goes to `balancer.log`.
+    /// Starts the balancer with its output redirected to `balancer.log`.
     fn start(fleet: &TestFleet, address: SocketAddr, command: &mut Command) -> Self {
         let log = File::create(fleet.directory().join("balancer.log")).unwrap();
         let process = command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn();
@@ -57,8 +57,8 @@ fn balancer_address(fleet: &TestFleet) -> SocketAddr {
     (fleet.spare_address(9), 8080).into()
 }
 
-/// Connections to the apps' port; whether to send more is asked of `/readyz` on the admin port, and a
-/// server that says no keeps what it has.
+/// Starts an HAProxy that forwards connections to the app's port and checks `/readyz` on the admin port. A server that
+/// fails the check keeps its existing connections.
 fn start_haproxy(fleet: &TestFleet) -> Option<Balancer> {
     let program = peers::program("haproxy")?;
     let servers: Vec<_> = fleet
@@ -145,8 +145,8 @@ fn start_envoy(fleet: &TestFleet) -> Option<Balancer> {
     Some(Balancer::start(fleet, balancer_address(fleet), Command::new(program).args(arguments)))
 }
 
-/// An app, a load through the balancer, and each node in turn drained and taken back meanwhile.
-/// `take_out`: what an operator does when the node has become a lame duck.
+/// Applies an app, sends load through the balancer, and meanwhile drains and undrains two nodes in turn. `mark_down` is
+/// the operator's action when a node becomes a lame duck; it is called with `None` after the drain.
 async fn drain_nodes_under_load(fleet: &TestFleet, balancer: &Balancer, mark_down: impl Fn(Option<&str>)) {
     let echo = origin::Echo::start("echo");
     fleet.apply(&spec::app("web", "8080", &[echo.address()], "")).await.assert_exit(0);
@@ -212,7 +212,7 @@ async fn a_member_leaves_and_a_dead_voter_is_replaced_by_the_fourth_node() {
     let echo = origin::Echo::start("echo");
     fleet.apply(&spec::app("web", "8080", &[echo.address()], "")).await.assert_exit(0);
 
-    // A voter that does not lead dies, and the learner takes its vote.
+    // A follower dies, and the learner is promoted in its place.
     let leader = fleet.leader().await;
     let voters = |status: &flotilla_api::v1::ClusterStatusReply| -> Vec<String> {
         let voters = status.nodes.iter().filter(|node| node.role != "learner");
@@ -225,7 +225,7 @@ async fn a_member_leaves_and_a_dead_voter_is_replaced_by_the_fourth_node() {
         .unwrap();
     fleet.node_mut(dead).kill();
     let name = fleet.node(dead).name().to_owned();
-    eventually("the fourth node votes", SOON, async || {
+    eventually("the fourth node is a voter", SOON, async || {
         let status = fleet.node(leader).status().await.map_err(|err| err.message().to_owned())?;
         let now = voters(&status);
         if now.len() == 3 && !now.contains(&name) && status.voters_live == 3 {
@@ -236,11 +236,11 @@ async fn a_member_leaves_and_a_dead_voter_is_replaced_by_the_fourth_node() {
     })
     .await;
 
-    // It will not come back.
+    // The dead node is removed permanently.
     fleet.cli(["node", "remove", &name, "--force", "--yes"]).await.assert_exit(0);
     assert_eq!(fleet.node(leader).status().await.unwrap().nodes.len(), 3);
 
-    // The leader leaves: it is drained, another one leads, and its process ends by itself.
+    // The leader is removed: it is drained, another node becomes leader, and its process exits.
     let leaving = fleet.node(leader).name().to_owned();
     let arguments = ["node", "remove", &leaving, "--yes"].into_iter().chain(DRAIN_ARGS);
     fleet.cli(arguments).await.assert_exit(0);
@@ -257,7 +257,7 @@ async fn a_drain_reports_its_phases_and_can_be_cancelled_in_any_of_them() {
     let echo = origin::Echo::start("echo");
     fleet.apply(&spec::app("web", "8080", &[echo.address()], "")).await.assert_exit(0);
     let node = fleet.node(2);
-    // Between two leaders a node answers by what it knows, or not at all.
+    // During an election a node responds from its local state or fails, so retry.
     let wait_for_phase = async |wanted: &str| {
         eventually(&format!("the phase is {wanted}"), SOON, async || {
             let mut client = node.client().await.map_err(|err| err.to_string())?;
@@ -270,7 +270,7 @@ async fn a_drain_reports_its_phases_and_can_be_cancelled_in_any_of_them() {
         .await;
     };
 
-    // Lame duck, then quiet: waiting for sessions to die down, and called off.
+    // The drain goes from lame duck to quiet, where it waits for traffic to stop, and is then cancelled.
     fleet
         .cli(["node", "drain", node.name(), "--quiet-for", "1h", "--deadline", "3h", "--no-wait"])
         .await
@@ -280,7 +280,7 @@ async fn a_drain_reports_its_phases_and_can_be_cancelled_in_any_of_them() {
     fleet.cli(["node", "undrain", node.name()]).await.assert_exit(0);
     wait_for_phase("none").await;
 
-    // A connection that stays open keeps it from being empty.
+    // An open connection keeps the drain from reaching the `empty` phase.
     let open = tokio::net::TcpStream::connect(node.port(8080)).await.unwrap();
     fleet.cli(["node", "drain", node.name(), "--quiet-for", "1s", "--no-wait"]).await.assert_exit(0);
     wait_for_phase("draining").await;
@@ -294,7 +294,7 @@ async fn a_drain_reports_its_phases_and_can_be_cancelled_in_any_of_them() {
     fleet.cli(["node", "cordon", node.name()]).await.assert_exit(0);
     fleet.cli(["node", "uncordon", node.name()]).await.assert_exit(0);
 
-    // At the deadline what is left is cut.
+    // Remaining connections are force-closed at the deadline.
     let other = fleet.node(1);
     let _open = tokio::net::TcpStream::connect(other.port(8080)).await.unwrap();
     let options = ["--deadline", "4s", "--quiet-for", "500ms"];
@@ -316,12 +316,12 @@ async fn draining_the_last_node_of_an_app_warns_that_the_app_goes_down() {
     })
     .await;
     fleet.cli(["node", "undrain", "n1"]).await.assert_exit(0);
-    eventually("it serves again", SOON, async || whoami(fleet.node(0).port(8080)).await.map(drop)).await;
+    eventually("the app serves again", SOON, async || whoami(fleet.node(0).port(8080)).await.map(drop)).await;
 
-    // Where another node takes it there is nothing to tell.
+    // There is no warning if another node serves the app.
     let second = fleet.add(NodeSettings::default()).await;
     fleet.join(second, 0).await;
-    eventually("the other node serves it, too", SOON, async || {
+    eventually("the second node also serves the app", SOON, async || {
         whoami(fleet.node(second).port(8080)).await.map(drop)
     })
     .await;

@@ -1,7 +1,6 @@
-//! A router that spreads connections over the nodes by itself: Linux with a resilient group of next
-//! hops, in network namespaces. All nodes have the same address for traffic, and no balancer is told
-//! anything: who drains a node takes its weight away at the router first, and the router moves a bucket
-//! of connections elsewhere once it has been idle.
+//! Nodes behind an ECMP router: Linux with a resilient next-hop group, in network namespaces. All nodes share one
+//! traffic address, and the fleet updates no balancer. Before a drain, the operator lowers the node's weight on the
+//! router, which reassigns each hash bucket once it is idle.
 //!
 //! Needs root, and a kernel with `CONFIG_NET_NS` and resilient groups (5.13).
 
@@ -23,23 +22,23 @@ use flotilla_chaos_tests::{
 use crate::PROGRAM;
 
 const NODES: usize = 3;
-/// So many that under this load each is idle for a second now and then, as a bucket in use is not moved;
-/// and so few that the share of the least weight next to `FULL_WEIGHT` is none of them.
+/// The number of hash buckets. It is large enough that under the test's load each bucket is sometimes idle for a second
+/// (a busy bucket is not moved), and small enough that `MIN_WEIGHT` next to `FULL_WEIGHT` gets no bucket.
 const BUCKETS: u32 = 256;
 const FULL_WEIGHT: u32 = 250;
 const MIN_WEIGHT: u32 = 1;
 const PORT: u16 = 9000;
 
-/// A router and three namespaces for nodes behind it. This machine is the client in front. In a corner
-/// of 198.18.0.0/15, which is for such tests (RFC 2544).
+/// A router with three node namespaces behind it. The test's own namespace is the client. Addresses are from
+/// 198.18.0.0/15, which is reserved for benchmarks (RFC 2544).
 struct Network {
     ip: PathBuf,
-    /// A number for this process: tests of other processes have others.
+    /// The third octet of all addresses, derived from the process id to keep concurrent test processes apart.
     subnet: u8,
 }
 
 impl Network {
-    /// `None`, and said why, where it cannot be had.
+    /// Creates the network, or prints the reason and returns `None` if the host does not support it.
     fn build() -> Option<Self> {
         let ip = peers::program("ip")?;
         let subnet = u8::try_from(process::id() % 256).expect("below 256");
@@ -93,7 +92,7 @@ impl Network {
         self.run(&format!("route add 198.18.{}.0/24 via {router_ip} dev {client_link}", self.subnet))
     }
 
-    /// Spreads new connections by these weights.
+    /// Adds or replaces the next-hop group, which distributes new connections by these weights.
     fn set_weights(&self, action: &str, weights: &[u32]) -> Result<(), String> {
         let members = weights.iter().enumerate().map(|(node, weight)| format!("{},{weight}", node + 1));
         let members = members.collect::<Vec<_>>().join("/");
@@ -103,7 +102,7 @@ impl Network {
         ))
     }
 
-    /// As one types it, with `sh -c` for its quotes.
+    /// Runs `ip` with these arguments, through `sh -c` so that quotes work.
     fn run(&self, args: &str) -> Result<(), String> {
         let command = format!("{} {args}", self.ip.display());
         let output = Command::new("sh").args(["-c", &command]).output().map_err(|err| err.to_string())?;
@@ -119,17 +118,17 @@ impl Network {
         format!("flotilla-{}-n{}", process::id(), node + 1)
     }
 
-    /// Names of links are short.
+    /// The name of the client's link to the router. Interface names are limited to 15 bytes.
     fn client_link(&self) -> String {
         format!("flt{}", process::id())
     }
 
-    /// A /30 for each link.
+    /// Returns the address of one end of a link. Each link has its own /30.
     fn address(&self, link: usize, end: u8) -> Ipv4Addr {
         Ipv4Addr::new(198, 18, self.subnet, u8::try_from(link * 4).unwrap() + end)
     }
 
-    /// Where all nodes take traffic.
+    /// The virtual IP on which all nodes accept traffic.
     fn virtual_ip(&self) -> Ipv4Addr {
         Ipv4Addr::new(198, 18, self.subnet, 100)
     }
@@ -137,7 +136,7 @@ impl Network {
 
 impl Drop for Network {
     fn drop(&mut self) {
-        // The links go with the namespaces, and the route with its link.
+        // Deleting the namespaces also deletes their links, and with them the route.
         for node in 0..NODES {
             drop(self.run(&format!("netns del {}", self.node(node))));
         }
@@ -157,7 +156,7 @@ async fn start_fleet(network: &Network) -> TestFleet {
         fleet.node_mut(node).move_to(network.address(number + 1, 2));
         fleet.node_mut(node).start().await;
     }
-    // What the test asks the nodes from here it asks as anyone.
+    // The test connects from outside the nodes' namespaces without credentials, so mTLS is off.
     fleet.cli_at(0, ["cluster", "init", "--name", "test", "--open"]).await.assert_exit(0);
     for node in 1..NODES {
         fleet.join(node, 0).await;
@@ -166,7 +165,7 @@ async fn start_fleet(network: &Network) -> TestFleet {
     fleet
 }
 
-/// Connections that the node has taken so far.
+/// Returns the number of connections that the node has accepted so far.
 async fn accepted_connections(fleet: &TestFleet, node: usize) -> u64 {
     let (_, text) = get(fleet.node(node).admin_address(), "/metrics").await.unwrap();
     let of_app = |line: &&str| line.starts_with("flotilla_connections_opened_total{");
@@ -186,7 +185,7 @@ async fn a_node_behind_an_ecmp_router_is_drained_without_client_errors() {
     eventually("the router forwards", SOON, async || whoami(address).await.map(drop)).await;
 
     let load = Load::tcp([address]).per_second(200).start();
-    eventually("all nodes take connections", SOON, async || {
+    eventually("all nodes accept connections", SOON, async || {
         let mut counts = Vec::new();
         for node in 0..NODES {
             counts.push(accepted_connections(&fleet, node).await);
@@ -200,14 +199,14 @@ async fn a_node_behind_an_ecmp_router_is_drained_without_client_errors() {
     fleet.cli(drain_command).await.assert_exit(0);
     let after_drain = accepted_connections(&fleet, 1).await;
     let before = load.finished();
-    eventually("the load goes on", SOON, async || {
-        (load.finished() - before >= 400).then_some(()).ok_or("slowly")
+    eventually("the load continues", SOON, async || {
+        (load.finished() - before >= 400).then_some(()).ok_or("too few connections")
     })
     .await;
     assert_eq!(
         accepted_connections(&fleet, 1).await,
         after_drain,
-        "the drained node still takes connections"
+        "the drained node still receives connections"
     );
 
     let report = load.stop().await;

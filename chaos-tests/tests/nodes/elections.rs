@@ -1,4 +1,4 @@
-//! Who leads, and how long nobody does.
+//! Leader elections, leadership transfer, and how long the cluster is without a leader.
 
 use std::{
     sync::{
@@ -17,7 +17,7 @@ use tokio::{task::JoinSet, time::Instant};
 
 use crate::PROGRAM;
 
-/// Changes something all the time, at whichever node answers, and remembers the longest wait for one.
+/// Writes continuously through all nodes in turn, and records the longest gap between successful writes.
 struct Writer {
     stop: Arc<AtomicBool>,
     longest_gap: Arc<Mutex<Duration>>,
@@ -53,17 +53,17 @@ impl Writer {
         Self { stop, longest_gap, written, task }
     }
 
-    /// Waits for some more changes.
+    /// Waits until several more writes have succeeded.
     async fn wait_for_progress(&self) {
         let before = self.written.load(Ordering::Relaxed);
-        eventually("changes are taken", SOON, async || match self.written.load(Ordering::Relaxed) {
+        eventually("writes succeed", SOON, async || match self.written.load(Ordering::Relaxed) {
             written if written > before + 5 => Ok(()),
             written => Err(written - before),
         })
         .await;
     }
 
-    /// How many there were, and the longest time without one.
+    /// Stops writing, and returns the number of successful writes and the longest gap between them.
     async fn finish(mut self) -> (u64, Duration) {
         self.stop.store(true, Ordering::Relaxed);
         self.task.join_next().await.unwrap().unwrap();
@@ -82,7 +82,7 @@ async fn write(address: &str, action: Action) -> bool {
     tokio::time::timeout(Duration::from_secs(1), attempt).await.is_ok_and(|response| response.is_some())
 }
 
-/// By a stop, a kill and a standstill that is longer than any patience with a leader, in turns.
+/// Followers are in turn stopped, killed, or paused for longer than the election timeout.
 #[tokio::test]
 async fn twenty_follower_restarts_and_pauses_do_not_disrupt_the_leader() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
@@ -106,7 +106,7 @@ async fn twenty_follower_restarts_and_pauses_do_not_disrupt_the_leader() {
         fleet.wait_until_settled().await;
     }
     let after = fleet.node(leader).status().await.unwrap();
-    eprintln!("20 returns, {} elections", after.term - before);
+    eprintln!("20 restarts and pauses, {} elections", after.term - before);
     assert_eq!((fleet.leader().await, after.term), (leader, before));
 }
 
@@ -134,7 +134,7 @@ async fn a_stopped_leader_transfers_leadership_and_a_killed_one_is_replaced() {
         assert!(written > 0 && longest < Duration::from_secs(10), "{written} {longest:?}");
         if how == "stopped" {
             assert!(
-                fleet.node(leader).log().contains("leadership handed over"),
+                fleet.node(leader).log().contains("leadership transferred"),
                 "{}",
                 fleet.node(leader).log()
             );
@@ -144,12 +144,12 @@ async fn a_stopped_leader_transfers_leadership_and_a_killed_one_is_replaced() {
     }
 }
 
-/// Its disk has room for what others decide, and for no changes of its own.
+/// A node that is low on disk space still replicates the log, but rejects new writes as a leader.
 #[tokio::test]
 async fn a_leader_low_on_disk_space_transfers_leadership_to_a_healthy_node() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let leader = fleet.leader().await;
-    // As good as a full disk.
+    // This limit has the same effect as a full disk.
     let full = "[limits]\nfree_space_min_bytes = 9000000000000000000";
     for index in (0..3).filter(|&index| index != leader) {
         assert!(fleet.node_mut(index).stop().await.success());
@@ -157,11 +157,11 @@ async fn a_leader_low_on_disk_space_transfers_leadership_to_a_healthy_node() {
         fleet.node_mut(index).start().await;
         fleet.wait_until_settled().await;
     }
-    // Nobody else may take over now, so one without room has to.
+    // No healthy node is left, so one that is low on disk space has to become leader.
     fleet.node_mut(leader).kill();
     assert_ne!(fleet.leader().await, leader);
     fleet.node_mut(leader).start().await;
-    eventually("the node with room leads", SOON, async || {
+    eventually("the node with free space is the leader", SOON, async || {
         let status = fleet.node(leader).status().await.map_err(|err| err.message().to_owned())?;
         (status.leader_name == fleet.node(leader).name()).then_some(()).ok_or(status.leader_name)
     })

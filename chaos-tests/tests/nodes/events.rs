@@ -1,4 +1,4 @@
-//! What the fleet remembers of what happened, whoever leads.
+//! The event log of the fleet, across leader changes.
 
 use std::path::Path;
 
@@ -17,7 +17,7 @@ use tokio::{
 
 use crate::PROGRAM;
 
-/// `flotilla events -f`, asked of some nodes.
+/// A running `flotilla events -f` that is connected to some of the nodes.
 struct EventStream {
     _process: Child,
     lines: Lines<BufReader<ChildStdout>>,
@@ -30,14 +30,14 @@ impl EventStream {
         Self { _process, lines }
     }
 
-    /// The first event from here on that `is` true of.
+    /// Returns the next event whose message matches `predicate`.
     async fn wait_for(&mut self, what: &str, predicate: impl Fn(&str) -> bool) -> Value {
         let mut skipped = Vec::new();
         loop {
             let Ok(line) = timeout(SOON * 2, self.lines.next_line()).await else {
-                panic!("it was never told that {what}: {skipped:#?}");
+                panic!("timed out waiting for the event that {what}: {skipped:#?}");
             };
-            let event: Value = serde_json::from_str(&line.unwrap().expect("it is followed")).unwrap();
+            let event: Value = serde_json::from_str(&line.unwrap().expect("the stream is open")).unwrap();
             if predicate(event["message"].as_str().unwrap()) {
                 return event;
             }
@@ -46,7 +46,7 @@ impl EventStream {
     }
 }
 
-/// What a command that lists events does, asked of one node.
+/// Runs a command that lists events against one node, and returns the event messages.
 async fn list_events(fleet: &TestFleet, node: usize, command: &[&str]) -> Result<Vec<String>, String> {
     let output = fleet.cli_at(node, command.iter().copied().chain(["-o", "json"])).await;
     if output.code != Some(0) {
@@ -57,9 +57,9 @@ async fn list_events(fleet: &TestFleet, node: usize, command: &[&str]) -> Result
     Ok(items.iter().map(|event| event["message"].as_str().unwrap().to_owned()).collect())
 }
 
-/// Waits until a node tells something that begins like this.
+/// Waits until a node lists an event whose message starts with `prefix`.
 async fn wait_for_event(fleet: &TestFleet, node: usize, prefix: &str) {
-    eventually(&format!("`{prefix}…` is told"), SOON, async || {
+    eventually(&format!("the event `{prefix}…` is listed"), SOON, async || {
         let messages = list_events(fleet, node, &["events"]).await?;
         match messages.iter().any(|message| message.starts_with(prefix)) {
             true => Ok(()),
@@ -77,30 +77,30 @@ async fn every_node_lists_events_and_the_stream_continues_after_the_leader_dies(
     let leader = fleet.leader().await;
     let others: Vec<usize> = (0..3).filter(|&node| node != leader).collect();
     let mut stream = EventStream::start(&fleet, &[leader, others[0]]);
-    let serves = stream.wait_for("it serves", |message| message.ends_with(" serves")).await;
+    let serves = stream.wait_for("the app serves", |message| message.ends_with(" serves")).await;
     assert_eq!((serves["kind"].as_str(), serves["app"].as_str()), (Some("Event"), Some("web")));
 
     fleet.node_mut(leader).kill();
     let same = format!("node {} leads", fleet.node(leader).name());
     let leads = |message: &str| message.contains(" leads (term ") && !message.starts_with(&same);
-    stream.wait_for("another node leads", leads).await;
+    stream.wait_for("another node is the leader", leads).await;
 
     fleet.apply(&spec::app("web", "9000", &[new.address()], "")).await.assert_exit(0);
     let wave = |message: &str| message.contains(" takes 100 % on ");
     stream.wait_for("the new generation takes traffic", wave).await;
-    stream.wait_for("it serves", |message| message.ends_with(" serves")).await;
+    stream.wait_for("the app serves", |message| message.ends_with(" serves")).await;
 
     let name = fleet.node(leader).name().to_owned();
     wait_for_event(&fleet, others[0], &format!("node {name} is down: ")).await;
     fleet.node_mut(leader).start().await;
     wait_for_event(&fleet, others[0], &format!("node {name} is up again after ")).await;
     for node in 0..3 {
-        eventually(&format!("node {node} tells both rollouts"), SOON, async || {
+        eventually(&format!("node {node} lists both rollouts"), SOON, async || {
             let messages = list_events(&fleet, node, &["rollout", "events", "web"]).await?;
             let has = |what: &str| messages.iter().any(|message| message.contains(what));
             let all = ["version 1 accepted", "version 2 accepted", " takes 100 % on "].into_iter().all(has);
-            // What the gate saw; nobody came.
-            let all = all && has("no request came");
+            // The gate's observation: there was no traffic.
+            let all = all && has("no requests received");
             if all && messages.iter().filter(|message| message.ends_with(" serves")).count() == 2 {
                 Ok(())
             } else {

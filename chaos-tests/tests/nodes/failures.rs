@@ -1,4 +1,5 @@
-//! Machines that die, return, and return wrongly. What may fail is the control plane; what may not is traffic.
+//! Nodes crash and restart, some with a lost disk, a new address or foreign data. The control plane may fail; traffic
+//! must not.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -15,7 +16,7 @@ use tokio::time::sleep;
 use crate::PROGRAM;
 
 async fn wait_for_origin(address: SocketAddr, name: &str) {
-    eventually(&format!("{name} answers at {address}"), SOON, async || match whoami(address).await {
+    eventually(&format!("{name} responds at {address}"), SOON, async || match whoami(address).await {
         Ok(response) if response == name => Ok(()),
         Ok(response) => Err(response),
         Err(err) => Err(err.to_string()),
@@ -32,7 +33,7 @@ async fn a_rollout_survives_a_leader_crash_without_client_errors_on_other_nodes(
         origin::Echo::start("v2"),
         origin::Echo::start("v3"),
     ];
-    // Three nodes, one after the other: a rollout takes six seconds, and is hit at different steps.
+    // With three nodes in sequence a rollout takes six seconds, so the kills hit different steps.
     let slow = |version: usize| {
         spec::app("web", "9000", &[origins[version].address()], "")
             .replace("min_healthy = \"100ms\"", "min_healthy = \"2s\"")
@@ -46,17 +47,17 @@ async fn a_rollout_survives_a_leader_crash_without_client_errors_on_other_nodes(
 
         let file = fleet.file("next.toml", &slow(version));
         fleet.cli_at(others[0], ["app", "apply", "-f", &file, "--no-wait"]).await.assert_exit(0);
-        // The moment of death is what this test is about.
+        // The sleep is deliberate: the test varies the moment of the crash.
         sleep(Duration::from_millis(after_ms)).await;
         let status = fleet.cli_at(others[0], ["rollout", "status", "web", "-o", "json"]).await.assert_exit(0);
-        assert!(status.stdout.contains("\"progressing\""), "the rollout is under way: {status}");
+        assert!(status.stdout.contains("\"progressing\""), "the rollout is in progress: {status}");
         fleet.node_mut(leader).kill();
 
-        // Only one that died while it took the new generation itself, and stays away, makes it go back.
-        let completed = eventually("the rollout ends on the nodes that live", SOON * 2, async || {
+        // The rollout is rolled back only if the leader died while activating the new generation, and stays down.
+        let completed = eventually("the rollout ends on the surviving nodes", SOON * 2, async || {
             let output = fleet.cli(["rollout", "status", "web", "-o", "json"]).await;
             let is = |state: &str| output.stdout.contains(&format!("\"state\": \"{state}\""));
-            let rollback_reason = "went down while it took the generation";
+            let rollback_reason = "went down while shifting traffic and did not recover";
             match (is("completed"), is("rolled back") && output.stdout.contains(rollback_reason)) {
                 (true, _) => Ok(true),
                 (_, true) => Ok(false),
@@ -92,7 +93,7 @@ async fn without_a_quorum_traffic_continues_and_writes_are_rejected() {
     fleet.cli(["app", "apply", "-f", &file, "--timeout", "5s"]).await.assert_exit(4).assert_contains("E0401");
     fleet.cli(["app", "delete", "web", "--yes", "--timeout", "2s"]).await.assert_exit(4);
     fleet.cli(["cluster", "status"]).await.assert_exit(4);
-    // What is, can be read.
+    // Reads still work.
     let list = fleet.cli(["app", "list", "-o", "json"]).await.assert_exit(0).json();
     assert_eq!(list["items"][0]["version"], 1, "{list}");
     assert_eq!(whoami(address).await.unwrap(), "old");
@@ -101,12 +102,12 @@ async fn without_a_quorum_traffic_continues_and_writes_are_rejected() {
     fleet.leader().await;
     load.stop().await.assert_clean();
     let list = fleet.cli(["app", "list", "-o", "json"]).await.assert_exit(0).json();
-    assert_eq!(list["items"][0]["version"], 1, "a refused write was made later: {list}");
+    assert_eq!(list["items"][0]["version"], 1, "a rejected write was applied later: {list}");
     fleet.cli(["app", "apply", "-f", &file]).await.assert_exit(0);
     for address in fleet.port(9000) {
         assert_eq!(whoami(address).await.unwrap(), "new");
     }
-    // The node that missed it catches up.
+    // The node that missed the change catches up.
     fleet.node_mut(1).start().await;
     wait_for_origin(fleet.node(1).port(9000), "new").await;
 }
@@ -117,14 +118,14 @@ async fn a_restarted_node_serves_its_last_state_before_it_reaches_any_peer() {
     let (one, two) = (origin::Echo::start("one"), origin::Echo::start("two"));
     fleet.apply(&spec::app("web", "9000", &[one.address()], "")).await.assert_exit(0);
     fleet.apply(&spec::app("web", "9000, 9001", &[two.address()], "")).await.assert_exit(0);
-    // All at once, as when the power goes.
+    // Kill all nodes at once, as in a power failure.
     (0..3).for_each(|node| fleet.node_mut(node).kill());
 
     fleet.node_mut(1).start().await;
     for port in [9000, 9001] {
         wait_for_origin(fleet.node(1).port(port), "two").await;
     }
-    eventually("it sees that nobody leads", SOON, async || match fleet.node(1).status().await {
+    eventually("the node reports no leader", SOON, async || match fleet.node(1).status().await {
         Ok(status) if status.leader == 0 => Ok(()),
         Ok(status) => Err(status.leader_name),
         Err(err) => Err(err.to_string()),
@@ -151,11 +152,11 @@ async fn a_node_that_lost_its_disk_cannot_join_under_its_old_name() {
     node.kill();
     node.wipe();
     node.start().await;
-    // It voted before, and has forgotten for whom.
+    // The node has voted before, and has lost the record of its vote.
     let refused = fleet.cli_at(2, ["cluster", "join", &member]).await;
     assert_ne!(refused.code, Some(0), "{refused}");
     refused.assert_contains("a node named `n3` is a member already");
-    assert!(whoami(fleet.node(2).port(9000)).await.is_err(), "it knows of no app");
+    assert!(whoami(fleet.node(2).port(9000)).await.is_err(), "the wiped node has no apps");
 
     let node = fleet.node_mut(2);
     node.kill();
@@ -170,7 +171,7 @@ async fn a_node_that_lost_its_disk_cannot_join_under_its_old_name() {
     assert_eq!(ids.len(), 4, "{status}");
     let id =
         status["nodes"].as_array().unwrap().iter().find(|node| node["name"] == "n4").unwrap()["id"].as_u64();
-    assert!(ids.iter().all(|other| Some(*other) <= id), "ids are not used again: {status}");
+    assert!(ids.iter().all(|other| Some(*other) <= id), "ids are not reused: {status}");
 }
 
 #[tokio::test]
@@ -178,7 +179,7 @@ async fn a_node_that_restarts_with_a_new_address_is_reachable_again() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let echo = origin::Echo::start("echo");
     fleet.apply(&spec::app("web", "9000", &[echo.address()], "")).await.assert_exit(0);
-    // A follower first, then the leader of that time.
+    // First a follower, then the leader.
     for node in [(fleet.leader().await + 1) % 3, fleet.leader().await] {
         fleet.node_mut(node).stop().await;
         let spare = fleet.spare_address(node);
@@ -216,13 +217,13 @@ async fn a_node_with_the_data_of_another_cluster_is_rejected() {
     copy_dir(&other.node(0).data_dir(), &fleet.node(2).data_dir());
     fleet.node_mut(2).rename("n1");
     fleet.node_mut(2).start().await;
-    eventually("the stranger is no member that can be reached", SOON, async || {
+    eventually("the member with foreign data is unreachable", SOON, async || {
         let status = fleet.cli_at(0, ["cluster", "status", "-o", "json"]).await.json();
         let state = &status["nodes"][2]["state"];
         if state == "unreachable" { Ok(()) } else { Err(state.to_string()) }
     })
     .await;
-    // Each cluster keeps its own mind.
+    // Each cluster keeps its own state.
     fleet
         .cli_at(
             0,
@@ -321,7 +322,7 @@ async fn a_node_whose_port_is_already_in_use_does_not_count_as_serving() {
         .assert_contains("app web: 2 of 3 nodes serve it");
     drop(foreign);
     wait_for_state("serving", 3, "").await;
-    eventually("nobody is behind in a fleet that is at rest", SOON, async || {
+    eventually("no node lags in an idle fleet", SOON, async || {
         let status = fleet.cli(["cluster", "status", "-o", "json"]).await.json();
         let behind = |node: &serde_json::Value| node["applied"].as_u64() < status["commit"].as_u64();
         match status["nodes"].as_array().into_iter().flatten().any(behind) {

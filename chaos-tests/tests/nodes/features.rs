@@ -1,5 +1,5 @@
-//! What apps may ask of the proxy, all of it at once and through the cluster: TLS, HTTP/2 and gRPC on a port that two apps
-//! share, in front of a socket file; and that changes of each class reach what is open and close nothing.
+//! Tests the proxy's features together, configured through the cluster: TLS, HTTP/2 and gRPC on a port that two apps
+//! share, with a Unix socket target. Changes of each class must take effect without closing open connections.
 
 use std::{
     convert::Infallible,
@@ -46,14 +46,14 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use crate::PROGRAM;
 
-/// Where both apps listen, and where one of them does alone.
+/// The port that both apps share. `DEDICATED_PORT` is used by `shop` alone.
 const SHARED_PORT: u16 = 8443;
 const DEDICATED_PORT: u16 = 8080;
 const SECRET: &[u8] = b"a key that tokens are signed with";
-/// A machine under load is ten times slower.
+/// The timeout of each I/O step. It is long because a loaded machine can be ten times slower.
 const IO_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// An authority, and where its certificates are.
+/// A CA and the directory in which it stores the certificates that it issues.
 struct TestCa {
     issuer: CertifiedIssuer<'static, KeyPair>,
     directory: PathBuf,
@@ -71,7 +71,7 @@ impl TestCa {
         self.directory.join(file).to_str().unwrap().to_owned()
     }
 
-    /// A certificate for `host` in `FILE.pem` and `FILE.key`, which are replaced if they are there.
+    /// Issues a certificate for `host` and writes it to `FILE.pem` and `FILE.key`, replacing existing files.
     fn issue(&self, file: &str, host: &str) -> CertificateDer<'static> {
         let key = KeyPair::generate().unwrap();
         let params = CertificateParams::new(vec![host.to_owned()]).unwrap();
@@ -95,11 +95,11 @@ impl TestCa {
     }
 }
 
-/// HTTP/1.1 behind a socket file: it says which path it was asked for, in text that is worth compressing. The answer to
-/// `/held` ends when it is let go.
+/// An HTTP/1.1 server on a Unix socket. It responds with the request path in compressible text. The response to `/held`
+/// stays open until `release` is set.
 struct UnixOrigin {
     requests: Arc<AtomicUsize>,
-    /// Connections that are open now.
+    /// The number of currently open connections.
     open: Arc<AtomicUsize>,
     release: watch::Sender<bool>,
     _tasks: JoinSet<()>,
@@ -126,7 +126,7 @@ impl UnixOrigin {
                         let response = Self::respond(request.uri().path(), held.clone());
                         async { Ok::<_, Infallible>(response) }
                     });
-                    // A node that goes away breaks it off.
+                    // Ignore errors: a node that stops aborts the connection.
                     let _result = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
                     open_count.fetch_sub(1, SeqCst);
                 });
@@ -153,7 +153,7 @@ impl UnixOrigin {
     }
 }
 
-/// Sends every message of a call back as it comes, and ends with a status.
+/// A gRPC server that echoes each message of a call as it arrives, and ends the call with status 0.
 struct GrpcEcho {
     address: SocketAddr,
     _tasks: JoinSet<()>,
@@ -175,7 +175,7 @@ impl GrpcEcho {
     }
 
     async fn serve_connection(stream: TcpStream) {
-        // A check only connects.
+        // A health check connects without an HTTP/2 handshake.
         let Ok(mut connection) = h2::server::handshake(stream).await else { return };
         let mut calls = JoinSet::new();
         while let Some(Ok((request, mut respond))) = connection.accept().await {
@@ -205,7 +205,7 @@ async fn connect_tls(
     timeout(IO_TIMEOUT, connector.connect(name, stream)).await.expect("a handshake in time").unwrap()
 }
 
-/// One connection in HTTP/2, which is watched.
+/// An HTTP/2 client connection. It keeps the connection's task, to detect when the connection closes.
 struct H2Client {
     send: SendRequest<Bytes>,
     certificate: CertificateDer<'static>,
@@ -213,13 +213,13 @@ struct H2Client {
     connection: JoinSet<Result<(), h2::Error>>,
 }
 
-/// Whoever has not asked before, so that no rate is exceeded.
+/// Returns a new value for `x-client`, so that the request does not hit the rate limit.
 fn unique_client_id() -> String {
     static LAST: AtomicUsize = AtomicUsize::new(0);
     format!("nobody-{}", LAST.fetch_add(1, SeqCst))
 }
 
-/// What was answered, whole.
+/// A response with its complete body.
 struct FullResponse {
     status: StatusCode,
     headers: HeaderMap,
@@ -260,7 +260,7 @@ impl H2Client {
         }
         let mut send = self.send.clone().ready().await.unwrap();
         let (response, body) = send.send_request(request.body(()).unwrap(), end_of_stream).unwrap();
-        (timeout(IO_TIMEOUT, response).await.expect("an answer in time").unwrap(), body)
+        (timeout(IO_TIMEOUT, response).await.expect("a response in time").unwrap(), body)
     }
 
     async fn get(&self, path: &str, headers: &[(&str, &str)]) -> FullResponse {
@@ -277,11 +277,11 @@ impl H2Client {
 
     fn assert_open(&mut self, when: &str) {
         let ended = self.connection.try_join_next();
-        assert!(ended.is_none(), "{when}: the connection has ended: {ended:?}");
+        assert!(ended.is_none(), "{when}: the connection was closed: {ended:?}");
     }
 }
 
-/// Connections at one node, with something under way on each.
+/// Long-lived connections to one node: HTTP/2 with a download and a gRPC call in flight, and HTTP/1.1 keep-alive.
 struct OpenConnections {
     shop: H2Client,
     download: RecvStream,
@@ -316,7 +316,7 @@ impl OpenConnections {
         held
     }
 
-    /// Every connection goes on with what is under way, and takes a further request where that is its way.
+    /// Checks that the gRPC call continues, that the other connections serve another request, and that none was closed.
     async fn assert_usable(&mut self, fixture: &Fixture, when: &str) {
         self.call.send_data(Bytes::copy_from_slice(when.as_bytes()), false).unwrap();
         let echoed = timeout(IO_TIMEOUT, self.messages.data()).await.expect("a message in time");
@@ -334,13 +334,13 @@ impl OpenConnections {
         assert_eq!(last_chunk.unwrap().unwrap(), "and ended");
         assert!(self.download.data().await.is_none());
         self.call.send_data(Bytes::new(), true).unwrap();
-        assert!(timeout(IO_TIMEOUT, self.messages.data()).await.expect("an end in time").is_none());
+        assert!(timeout(IO_TIMEOUT, self.messages.data()).await.expect("end of stream in time").is_none());
         let status = self.messages.trailers().await.unwrap().unwrap();
         assert_eq!(status["grpc-status"], "0");
     }
 }
 
-/// `GET /h1` on a connection that stays: the status.
+/// Sends `GET /h1` on a keep-alive connection and returns the response status.
 async fn get<S: AsyncRead + AsyncWrite + Unpin>(stream: &mut S, host: &str, authorization: &str) -> u16 {
     let client = unique_client_id();
     let request = format!(
@@ -349,7 +349,7 @@ async fn get<S: AsyncRead + AsyncWrite + Unpin>(stream: &mut S, host: &str, auth
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
-        head.push(timeout(IO_TIMEOUT, stream.read_u8()).await.expect("a head in time").unwrap());
+        head.push(timeout(IO_TIMEOUT, stream.read_u8()).await.expect("a response head in time").unwrap());
     }
     let head = String::from_utf8(head).unwrap().to_ascii_lowercase();
     assert!(!head.contains("connection: close"), "{head}");
@@ -364,7 +364,7 @@ struct Fixture {
     ca: TestCa,
     h1: TlsConnector,
     h2: TlsConnector,
-    /// Values of `Authorization`.
+    /// The `Authorization` value for Basic auth. `bearer` is the one with a JWT.
     basic: String,
     bearer: String,
     unix_origin: UnixOrigin,
@@ -373,10 +373,10 @@ struct Fixture {
     grpc: GrpcEcho,
 }
 
-/// What changes of the first app.
+/// The settings of the app `shop` that the test changes.
 #[derive(Clone, Copy)]
 struct ShopSettings {
-    /// What `x-beta` must be for the canary.
+    /// The value of `x-beta` that routes a request to the canary.
     beta: &'static str,
     certificate: &'static str,
     nodelay: bool,
@@ -481,18 +481,18 @@ async fn features_work_together_and_config_changes_close_no_connection() {
     let shop = ShopSettings { beta: "1", certificate: "shop", nodelay: true };
     fixture.fleet.apply(&(fixture.shop(shop) + &fixture.api())).await.assert_exit(0);
 
-    eventually("connections are opened ahead", SOON, async || {
+    eventually("warm connections are opened", SOON, async || {
         let open = fixture.unix_origin.open.load(SeqCst);
         if open >= 6 { Ok(()) } else { Err(format!("{open} are open")) }
     })
     .await;
-    assert_eq!(fixture.unix_origin.requests.load(SeqCst), 0, "and nobody has asked");
+    assert_eq!(fixture.unix_origin.requests.load(SeqCst), 0, "warm connections send no requests");
 
     let basic = ("authorization", &*fixture.basic);
     for (node, address) in fixture.fleet.port(SHARED_PORT).into_iter().enumerate() {
         let client = H2Client::connect(&fixture.h2, address, "shop.test").await;
         assert_eq!(client.certificate, first);
-        // Who may ask, how often, for what.
+        // Authentication, rate limit, compression, routing and mirroring.
         assert_eq!(client.get("/", &[]).await.status, 401);
         let response = client.get("/a", &[basic]).await;
         assert_eq!(
@@ -512,11 +512,11 @@ async fn features_work_together_and_config_changes_close_no_connection() {
         assert_eq!((response.status.as_u16(), response.header("x-target")), (200, None));
         let mirrored = fixture.shadow.requests();
         assert_eq!(client.get("/copied", &[basic]).await.status, 200);
-        eventually("the copy arrives", SOON, async || {
+        eventually("the mirrored request arrives", SOON, async || {
             if fixture.shadow.requests() == mirrored + 1 { Ok(()) } else { Err("none") }
         })
         .await;
-        // The other app, by the name in the hello and by the host of a request.
+        // The second app is selected by SNI and by the host of the request.
         let client = H2Client::connect(&fixture.h2, address, "api.test").await;
         assert_ne!(client.certificate, first);
         assert_eq!(client.get("/", &[]).await.status, 401);
@@ -526,7 +526,7 @@ async fn features_work_together_and_config_changes_close_no_connection() {
             (response.status.as_u16(), response.header("content-type")),
             (200, Some("application/grpc"))
         );
-        // Nobody has this name.
+        // No app serves this host.
         let misdirected = H2Client { host: "nobody.test", ..client };
         assert_eq!(misdirected.get("/", &[]).await.status, 421);
     }
@@ -535,7 +535,7 @@ async fn features_work_together_and_config_changes_close_no_connection() {
     for node in 0..3 {
         connections.push(OpenConnections::open(&fixture, node).await);
     }
-    // C0: a route, which reaches connections that are there.
+    // C0: a route change, which also applies to existing connections.
     let shop = ShopSettings { beta: "2", ..shop };
     fixture.fleet.apply(&fixture.shop(shop)).await.assert_exit(0);
     for connections in &mut connections {
@@ -545,7 +545,7 @@ async fn features_work_together_and_config_changes_close_no_connection() {
         assert_eq!((response.status.as_u16(), response.header("x-target")), (200, None));
         connections.assert_usable(&fixture, "after a change of routes").await;
     }
-    // C1: another certificate, by the spec and then by the file.
+    // C1: a new certificate, first through the spec and then by replacing the file.
     let other = fixture.ca.issue("other", "shop.test");
     let shop = ShopSettings { certificate: "other", ..shop };
     fixture.fleet.apply(&fixture.shop(shop)).await.assert_exit(0);
@@ -555,9 +555,9 @@ async fn features_work_together_and_config_changes_close_no_connection() {
     }
     let renewed = fixture.ca.issue("other", "shop.test");
     for (address, connections) in fixture.fleet.port(SHARED_PORT).into_iter().zip(&mut connections) {
-        eventually("the renewed certificate is shown", SOON, async || {
+        eventually("the renewed certificate is presented", SOON, async || {
             let presented = H2Client::connect(&fixture.h2, address, "shop.test").await.certificate;
-            if presented == renewed { Ok(()) } else { Err("another one is") }
+            if presented == renewed { Ok(()) } else { Err("different certificate") }
         })
         .await;
         connections.assert_usable(&fixture, "after a renewal").await;
@@ -575,7 +575,7 @@ async fn features_work_together_and_config_changes_close_no_connection() {
     for connections in &mut connections {
         connections.assert_usable(&fixture, "after a change of a socket option").await;
     }
-    // What was under way all the time ends as it should have.
+    // The download and the gRPC call that were in flight throughout complete normally.
     fixture.unix_origin.release.send_replace(true);
     for connections in connections {
         connections.finish().await;

@@ -1,5 +1,5 @@
-//! Filters that people write for Envoy, in Envoy and here. What Envoy does with each is written down in `testdata/filters`;
-//! `UPDATE=1` writes it anew, from Envoy alone.
+//! Runs proxy-wasm filters in both Envoy and Flotilla. Envoy's behaviour is recorded in `testdata/filters`; `UPDATE=1`
+//! regenerates those files from Envoy.
 
 mod docs;
 mod grpc;
@@ -189,7 +189,7 @@ async fn a_filter_failure_affects_only_its_own_request() {
     }
 }
 
-/// That is why the test above is about us alone. It would also wait for the endless loop for ever.
+/// This is why the previous test runs only Flotilla. Envoy would also hang in the infinite loop.
 #[tokio::test]
 async fn envoy_rejects_all_requests_once_a_filter_has_failed() {
     if flotilla_chaos_tests::peers::program("envoy").is_none() {

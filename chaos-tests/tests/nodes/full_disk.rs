@@ -1,4 +1,4 @@
-//! Disks that are full, read-only or fail: they end changes on their node, and not its traffic.
+//! A full, read-only or failing disk stops a node from applying changes, but not from serving traffic.
 
 use std::{fs, path::PathBuf, process::Command};
 
@@ -12,11 +12,11 @@ use flotilla_chaos_tests::{
 
 use crate::PROGRAM;
 
-/// A small file system of the test's own.
+/// The mount point of a small file system that is private to the test.
 const DISK: &str = "/mnt/disk";
 const MOUNT: &str = "ip link set lo up; mount -t tmpfs none /mnt; mkdir /mnt/disk; mount -t tmpfs -o size=160m none /mnt/disk";
 
-/// Three nodes, the last of them on the small disk, and an app that says `one`.
+/// Starts three nodes, the last on the small disk with `extra_config`, and applies an app whose target is `one`.
 async fn start_fleet(extra_config: &str, one: &origin::Echo) -> TestFleet {
     let mut fleet = TestFleet::empty(PROGRAM);
     for number in 1..=3 {
@@ -37,17 +37,17 @@ async fn start_fleet(extra_config: &str, one: &origin::Echo) -> TestFleet {
     fleet
 }
 
-/// Leaves nothing free.
+/// Uses up all free space on the small disk.
 fn fill_disk() {
     let junk = format!("cat /dev/zero >{DISK}/junk");
     assert!(
         !Command::new("sh").args(["-c", &junk]).status().unwrap().success(),
-        "it ends when nothing is left"
+        "`cat` must fail when the disk is full"
     );
 }
 
 async fn wait_for_origin(fleet: &TestFleet, node: usize, name: &str) {
-    eventually(&format!("n{} says `{name}`", node + 1), SOON, async || {
+    eventually(&format!("n{} responds with `{name}`", node + 1), SOON, async || {
         match whoami(fleet.node(node).port(9000)).await {
             Ok(response) if response == name => Ok(()),
             response => Err(format!("{response:?}")),
@@ -56,11 +56,11 @@ async fn wait_for_origin(fleet: &TestFleet, node: usize, name: &str) {
     .await;
 }
 
-/// What the fleet and the node itself say of its disk.
+/// Checks that the cluster status, `flotilla check` and the node's admin endpoints report the disk failure.
 async fn assert_disk_failure_reported(fleet: &TestFleet) {
-    eventually("the status names the disk", SOON, async || {
+    eventually("the status reports the disk failure", SOON, async || {
         let status = fleet.cli_at(0, ["cluster", "status"]).await.stdout;
-        (status.contains("node n3:") && status.contains("takes no changes")).then_some(()).ok_or(status)
+        (status.contains("node n3:") && status.contains("cannot apply changes")).then_some(()).ok_or(status)
     })
     .await;
     let (status, text) = get(fleet.node(2).admin_address(), "/readyz?verbose").await.unwrap();
@@ -68,7 +68,7 @@ async fn assert_disk_failure_reported(fleet: &TestFleet) {
     assert!(text.contains("disk: "), "{text}");
     let (_, metrics) = get(fleet.node(2).admin_address(), "/metrics").await.unwrap();
     assert!(metrics.contains("flotilla_store_takes_changes 0"), "{metrics}");
-    fleet.cli_at(0, ["check"]).await.assert_exit(1).assert_contains("takes no changes");
+    fleet.cli_at(0, ["check"]).await.assert_exit(1).assert_contains("cannot apply changes");
     // The node knows at most its own ports, so it forwards the request.
     fleet
         .cli_at(2, ["app", "ports"])
@@ -87,7 +87,7 @@ async fn a_node_on_a_full_disk_keeps_serving_across_restarts_and_catches_up_when
     let (one, two) = (origin::Echo::start("one"), origin::Echo::start("two"));
     let mut fleet = start_fleet("", &one).await;
     fill_disk();
-    // Nobody waits for the node that cannot follow.
+    // The rollout does not wait for the node that cannot apply changes.
     fleet.apply(&spec::app("web", "9000", &[two.address()], "")).await.assert_exit(0);
     wait_for_origin(&fleet, 0, "two").await;
     wait_for_origin(&fleet, 2, "one").await;
@@ -106,7 +106,7 @@ async fn a_node_on_a_full_disk_keeps_serving_across_restarts_and_catches_up_when
     fleet.wait_until_settled().await;
 }
 
-/// Without a watermark the log is written to until the disk refuses, in the middle of an append.
+/// Without a free space watermark, the log grows until a write fails in the middle of an append.
 #[tokio::test]
 async fn a_failed_store_is_reopened_and_no_acknowledged_write_is_lost() {
     if !network::enter_namespace(MOUNT) {
@@ -127,7 +127,7 @@ async fn a_failed_store_is_reopened_and_no_acknowledged_write_is_lost() {
             break;
         }
     }
-    eventually("the store fails", SOON, async || failed().then_some(()).ok_or("it takes everything")).await;
+    eventually("the store fails", SOON, async || failed().then_some(()).ok_or("no write has failed")).await;
     wait_for_origin(&fleet, 2, "one").await;
     assert_disk_failure_reported(&fleet).await;
     let process = fleet.node(2).pid();
@@ -140,14 +140,14 @@ async fn a_failed_store_is_reopened_and_no_acknowledged_write_is_lost() {
     fleet.apply(&spec::app("web", "9000", &[one.address()], "")).await.assert_exit(0);
     fleet.wait_until_settled().await;
     let wanted = version(0).await;
-    eventually("it has caught up", SOON, async || {
+    eventually("the node has caught up", SOON, async || {
         let status = fleet.cli_at(0, ["cluster", "status"]).await.stdout;
         (!status.contains("node n3:")).then_some(()).ok_or(status)?;
         let known = version(2).await;
         (known == wanted).then_some(()).ok_or(format!("version {known}"))
     })
     .await;
-    assert_eq!(fleet.node(2).pid(), process, "the process has gone on all the while");
+    assert_eq!(fleet.node(2).pid(), process, "the process must not have restarted");
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Programs use a fleet over HTTP, with curl as anybody's client.
+//! Tests the HTTP API with curl as a generic client, and the gRPC health and reflection services.
 
 use std::{
     net::SocketAddr,
@@ -33,7 +33,7 @@ fn curl(at: SocketAddr, method: &str, path: &str, headers: &[&str], body: Option
     curl
 }
 
-/// Status and document of the answer.
+/// Sends a request, and returns the status and the JSON body of the response.
 fn send(at: SocketAddr, method: &str, path: &str, headers: &[&str], body: Option<&Value>) -> (u16, Value) {
     let mut curl = curl(at, method, path, headers, body);
     let Output { stdout, stderr, .. } = curl.args(["--write-out", "\n%{http_code}"]).output().unwrap();
@@ -55,13 +55,13 @@ fn send_json(at: SocketAddr, method: &str, path: &str, body: &Value) -> Value {
     document
 }
 
-/// A stream of events, which ends when this is dropped.
+/// A stream of server-sent events. It is closed on drop.
 struct SseStream {
     _curl: Child,
     lines: Lines<BufReader<ChildStdout>>,
 }
 
-/// The lines of an event, up to the empty one.
+/// One server-sent event.
 #[derive(Debug, Default)]
 struct SseEvent {
     kind: String,
@@ -80,11 +80,11 @@ impl SseStream {
         Self { _curl: curl, lines }
     }
 
-    /// `None`: the stream is over.
+    /// Returns the next event, or `None` at the end of the stream.
     async fn next(&mut self) -> Option<SseEvent> {
         let mut event = SseEvent::default();
         loop {
-            let line = timeout(SOON, self.lines.next_line()).await.expect("an event comes").unwrap()?;
+            let line = timeout(SOON, self.lines.next_line()).await.expect("an event in time").unwrap()?;
             match line.split_once(": ").unwrap_or((&line, "")) {
                 ("event", kind) => kind.clone_into(&mut event.kind),
                 ("id", id) => id.clone_into(&mut event.id),
@@ -122,13 +122,13 @@ async fn api_clients_change_and_watch_a_fleet_through_any_node() {
     let follower = (fleet.leader().await + 1) % 3;
     let at = fleet.node(follower).admin_address();
 
-    // As short as in a file, and planned before it is done.
+    // The spec uses the same short forms as a file. Plan it first, then apply it.
     let apps = json!({ "apps": [{ "spec": spec("web", web.address()), "ifVersion": 0 }] });
     assert_eq!(send_json(at, "POST", "/v1/plan", &apps)["apps"][0]["outcome"], "created");
     assert_eq!(get(at, "/v1/apps")["apps"], json!([]));
     assert_eq!(send_json(at, "PUT", "/v1/apps", &apps)["apps"][0]["outcome"], "created");
 
-    // The stream of a rollout ends with it, and who comes back is told so.
+    // The stream ends with the rollout, and a client that reconnects gets 204.
     let mut rollout = SseStream::open(at, "/v1/rollouts/web", None);
     rollout.wait_for("the rollout is done", |event| event.data["state"] == "completed").await;
     let end = rollout.next().await.unwrap();
@@ -143,11 +143,11 @@ async fn api_clients_change_and_watch_a_fleet_through_any_node() {
     let described = get(at, "/v1/apps/web");
     assert_eq!(described["spec"]["name"], "web");
     assert_eq!(described["app"]["state"], "serving");
-    // What a stream of apps has seen changes by itself.
+    // A stream of apps sends the current state.
     let mut apps_now = SseStream::open(at, "/v1/apps", None);
-    apps_now.wait_for("the app is there", |event| event.data["apps"][0]["version"] == 1).await;
+    apps_now.wait_for("the app is listed", |event| event.data["apps"][0]["version"] == 1).await;
 
-    // Events go on at another node where they stopped at this one, although the leader dies meanwhile.
+    // The event stream resumes on another node where it stopped, even though the leader dies in between.
     let mut events = SseStream::open(at, "/v1/events", None);
     let last_event = events.wait_for("the app serves", |event| has_message(event, "serves")).await;
     drop(events);
@@ -164,7 +164,7 @@ async fn api_clients_change_and_watch_a_fleet_through_any_node() {
     let new = first.data["events"].as_array().unwrap();
     assert!(new.iter().all(|event| event["index"].as_u64().unwrap() > last), "{new:?} after {last}");
 
-    // Refusals have the codes of gRPC.
+    // Errors have the same codes as over gRPC.
     for (method, path, body, status, code) in [
         ("GET", "/v1/apps/none", None, 404, "E0301"),
         ("DELETE", "/v1/apps/web?ifVersion=77", None, 409, "E0302"),
@@ -202,7 +202,7 @@ async fn api_clients_set_the_acme_issuer_and_renew_certificates() {
         "targets": [web.address().to_string()],
     });
     send_json(at, "PUT", "/v1/apps", &json!({ "apps": [{ "spec": app }] }));
-    let (_, serial) = eventually("the certificate is there", SOON, async || {
+    let (_, serial) = eventually("the certificate is issued", SOON, async || {
         let all = get(at, "/v1/certificates");
         let one = all["certificates"].as_array().and_then(|all| all.first()).cloned().unwrap_or_default();
         let serial = one["serial"].as_str().unwrap_or_default().to_owned();
@@ -212,7 +212,7 @@ async fn api_clients_set_the_acme_issuer_and_renew_certificates() {
     let root = get(at, "/v1/authority");
     assert!(root["certificate"].as_str().unwrap().starts_with("-----BEGIN CERTIFICATE-----"), "{root}");
     send_json(at, "POST", "/v1/certificates/web.internal/renew", &json!({}));
-    eventually("there is a new one", SOON, async || {
+    eventually("the certificate is renewed", SOON, async || {
         let all = get(at, "/v1/certificates");
         let now = all["certificates"][0]["serial"].as_str().unwrap_or_default();
         if now.is_empty() || now == serial { Err(all.to_string()) } else { Ok(()) }
@@ -236,7 +236,7 @@ async fn the_log_stream_delivers_each_request_once_across_reconnects() {
     for round in 0..3 {
         for node in 0..2 {
             let path = format!("/round-{round}-{node}");
-            eventually("the app answers", SOON, async || {
+            eventually("the app responds", SOON, async || {
                 flotilla_chaos_tests::client::get(fleet.node(node).port(8080), &path).await
             })
             .await;
@@ -266,17 +266,17 @@ async fn cross_site_requests_cannot_use_the_permissions_of_the_browsers_user() {
     for (headers, status, code) in [
         (&[JSON, "origin: https://evil.example"][..], 403, "E0703"),
         (&[JSON, "sec-fetch-site: cross-site"], 403, "E0703"),
-        // Its name was bound to the address of the node.
+        // DNS rebinding: the site's host name resolves to the node's address.
         (&[JSON, "host: evil.example", "origin: http://evil.example"], 401, "E0704"),
         (&[JSON, "x-forwarded-for: 192.0.2.1"], 401, "E0704"),
-        // A form.
+        // A content type that an HTML form can send.
         (&["content-type: text/plain"], 415, "E0702"),
         (&[JSON, "authorization: Bearer flotilla-guess"], 403, "E0610"),
     ] {
         let (found, problem) = send(at, "POST", "/v1/nodes/n1", headers, Some(&cordon));
         assert_eq!((found, problem["code"].as_str()), (status, Some(code)), "{headers:?}: {problem}");
     }
-    // A browser asks first whether it may send what is no form.
+    // For requests that a form cannot send, a browser first sends a CORS preflight.
     let preflight_headers = ["origin: https://evil.example", "access-control-request-method: PUT"];
     let mut preflight = curl(at, "OPTIONS", "/v1/apps", &preflight_headers, None);
     let head = preflight.arg("--include").output().unwrap().stdout;
@@ -289,7 +289,7 @@ async fn cross_site_requests_cannot_use_the_permissions_of_the_browsers_user() {
 async fn the_openapi_document_is_valid() {
     let Some(_) = peers::program("curl") else { return };
     let Some(validate) = peers::program("openapi-spec-validator") else { return };
-    // A node describes it before it belongs to a cluster.
+    // A node serves the document even before it belongs to a cluster.
     let mut fleet = TestFleet::empty(PROGRAM);
     fleet.add(flotilla_chaos_tests::process::NodeSettings::default()).await;
     let document = get(fleet.node(0).admin_address(), "/v1/openapi.json");

@@ -1,5 +1,5 @@
-//! Certificates that the fleet orders by itself, from an authority for tests: Debian's `pebble`. It refuses nonces and takes
-//! its time, as it does for everybody. No test here speaks to another authority.
+//! Certificates that the fleet orders through ACME from Debian's `pebble`, a test server that by default rejects some
+//! nonces and delays validation. No test here contacts any other ACME server.
 
 pub(crate) mod acme_server;
 mod balancers;

@@ -1,5 +1,5 @@
-//! Certificates, keys and passwords as people have them, made by `openssl`: what is taken, what is said of the rest, and
-//! that no byte of a secret gets into a log, an answer, a metric or what the cluster keeps.
+//! Certificates and keys in the formats that `openssl` writes, and passwords: which ones are accepted, how the others
+//! are reported, and that no secret leaks into a log, a response, a metric or the cluster's store.
 
 use std::{
     collections::HashSet,
@@ -27,10 +27,10 @@ use tokio::net::TcpStream;
 use crate::PROGRAM;
 
 const SOON: Duration = Duration::from_secs(20);
-/// So many letters in a row are no coincidence.
+/// The length in bytes from which a match with a secret counts as a leak rather than a coincidence.
 const LEAK_WINDOW: usize = 20;
 
-/// An authority `ca`, `shop.test` with an RSA key issued by it, and keys in the forms that openssl has.
+/// Creates the CA `ca`, an RSA certificate for `shop.test` issued by it, and an EC key with self-signed certificates.
 const SETUP_SCRIPT: &str = r#"
 set -e
 new() { openssl req -newkey "$@" 2>/dev/null; }
@@ -44,9 +44,9 @@ openssl req -new -x509 -key curve.key -subj /CN=other.test -days 2 -out other.pe
 cat shop.pem ca.pem > chain.pem
 "#;
 
-/// Files in a directory, and an address for a proxy.
+/// A directory of certificates and keys, and an address for a proxy.
 struct Fixture {
-    // For its block of addresses, and what removes it all.
+    // Provides the block of addresses and the temporary directory.
     fleet: TestFleet,
 }
 
@@ -65,7 +65,7 @@ impl Fixture {
         fs::read_to_string(self.path(file)).unwrap()
     }
 
-    /// What a script says.
+    /// Runs a shell script in the directory and returns its stdout.
     fn run(&self, script: &str) -> String {
         let command =
             Command::new("sh").args(["-c", script]).current_dir(self.fleet.directory()).output().unwrap();
@@ -77,7 +77,7 @@ impl Fixture {
         (self.fleet.spare_address(0), 8443).into()
     }
 
-    /// Starts `flotilla proxy`, which says all it can, and waits until it listens. `Err`: what it said when it ended.
+    /// Starts a verbose `flotilla proxy` and waits until it listens. If it exits instead, returns its output as the error.
     async fn start_proxy(&self, arguments: &[&str]) -> Result<Proxy, String> {
         let log = self.path("log");
         let process = Command::new(PROGRAM)
@@ -91,22 +91,23 @@ impl Fixture {
             .spawn()
             .unwrap();
         let mut proxy = Proxy { process, log };
-        let is_up =
-            eventually("the proxy listens or ends", SOON, async || match proxy.process.try_wait().unwrap() {
+        let is_up = eventually("the proxy listens or exits", SOON, async || {
+            match proxy.process.try_wait().unwrap() {
                 Some(_) => Ok(false),
                 None => TcpStream::connect(self.address()).await.map(|_| true),
-            });
+            }
+        });
         if is_up.await { Ok(proxy) } else { Err(proxy.output()) }
     }
 
-    /// With one certificate, in front of nobody.
+    /// Starts an HTTPS proxy with one certificate and an unreachable target.
     async fn start_https_proxy(&self, certificate: &str, key: &str) -> Result<Proxy, String> {
         let listen = format!("https:{}", self.address());
         self.start_proxy(&["--listen", &listen, "--cert", certificate, "--key", key, "--to", "127.0.0.1:1"])
             .await
     }
 
-    /// What `openssl s_client` says of a handshake.
+    /// Performs a handshake with `openssl s_client` and returns its output.
     fn handshake(&self, extra_args: &str) -> String {
         let address = self.address();
         self.run(&format!(
@@ -133,29 +134,29 @@ impl Drop for Proxy {
     }
 }
 
-/// What nobody may see.
+/// Fragments of the secrets that must not appear in any output.
 #[derive(Default)]
 struct Secrets(HashSet<[u8; LEAK_WINDOW]>);
 
 impl Secrets {
-    /// Every piece of it, so that a part gives it away, too.
+    /// Adds every window of `secret`, so that a partial leak is detected too.
     fn add(&mut self, secret: &[u8]) {
         self.0
             .extend(secret.windows(LEAK_WINDOW).map(|window| <[u8; LEAK_WINDOW]>::try_from(window).unwrap()));
     }
 
-    /// A key in PEM: in the text of its lines, and as it is in them.
+    /// Adds a PEM private key, both as base64 text and as DER bytes.
     fn add_key(&mut self, pem: &str) {
         let lines = pem.lines().skip_while(|line| !line.contains("PRIVATE KEY")).skip(1);
         let text: String = lines.take_while(|line| !line.starts_with('-')).collect();
         let der = STANDARD.decode(&text).unwrap();
-        // What all keys of a kind have in common is no secret.
+        // Skip the first quarter, which includes the prefix that all keys of a type share.
         let begin = text.len() / 4;
         self.add(&text.as_bytes()[begin..]);
         self.add(&der[der.len() / 4..]);
     }
 
-    /// Also where bytes are written as numbers, as `{:?}` has them.
+    /// Asserts that `bytes` contains no secret, not even as a list of decimal numbers as `{:?}` prints it.
     fn assert_not_in(&self, what: &str, bytes: &[u8]) {
         let found = |bytes: &[u8]| {
             bytes
@@ -168,8 +169,8 @@ impl Secrets {
             .collect();
         let at = found(bytes);
         let around = at.map(|at| String::from_utf8_lossy(&bytes[at.saturating_sub(200)..at]).into_owned());
-        assert_eq!(around, None, "{what}: a secret is behind this");
-        assert_eq!(found(&numbers), None, "{what}: a secret is in there in numbers");
+        assert_eq!(around, None, "{what}: a secret follows this text");
+        assert_eq!(found(&numbers), None, "{what}: contains a secret as decimal numbers");
     }
 }
 
@@ -180,7 +181,7 @@ async fn certificates_and_keys_are_accepted_in_common_formats() {
     }
     let fixture = Fixture::new();
     for (what, script) in [
-        ("as they are", "cp chain.pem c; cp shop.key k"),
+        ("unmodified", "cp chain.pem c; cp shop.key k"),
         ("the issuer first", "cat ca.pem shop.pem > c; cp shop.key k"),
         ("in one file, the key in the middle", "cat ca.pem shop.key shop.pem > c; cp c k"),
         (
@@ -188,17 +189,17 @@ async fn certificates_and_keys_are_accepted_in_common_formats() {
             r"{ printf '\357\273\277'; cat chain.pem; } > c; { printf '\357\273\277'; cat shop.key; } > k",
         ),
         (
-            "no line end between two files",
+            "no newline between two files",
             r#"{ printf %s "$(cat shop.pem)"; cat ca.pem; } > c; cp shop.key k"#,
         ),
         ("one line", r"tr '\n' ' ' < chain.pem > c; tr '\n' ' ' < shop.key > k"),
-        ("of Windows", r"sed 's/$/\r/' chain.pem > c; sed 's/$/\r/' shop.key > k"),
+        ("CRLF line endings", r"sed 's/$/\r/' chain.pem > c; sed 's/$/\r/' shop.key > k"),
         (
-            "described",
+            "with a text dump",
             "{ openssl x509 -text -in shop.pem; openssl x509 -text -in ca.pem; } > c; cp shop.key k",
         ),
         (
-            "trusted",
+            "with trust settings",
             "{ openssl x509 -trustout -addtrust serverAuth -in shop.pem; cat ca.pem; } > c; cp shop.key k",
         ),
         ("PKCS #1", "cp chain.pem c; openssl rsa -traditional -in shop.key -out k 2>/dev/null"),
@@ -209,12 +210,12 @@ async fn certificates_and_keys_are_accepted_in_common_formats() {
             fixture.start_https_proxy("c", "k").await.unwrap_or_else(|output| panic!("{what}: {output}"));
         let output = fixture.handshake("-servername shop.test -showcerts");
         let printed = output.matches("BEGIN CERTIFICATE").count();
-        // Once more where the server's own is shown.
+        // `s_client` may print the server certificate a second time.
         assert!(printed == 3 || printed == 2, "{what}: {output}");
         assert!(output.contains("Verify return code: 0 (ok)"), "{what}: {output}");
-        assert!(output.contains(" 1 s:"), "{what}: both are sent: {output}");
+        assert!(output.contains(" 1 s:"), "{what}: the whole chain is sent: {output}");
     }
-    // SEC 1, behind its parameters.
+    // A SEC 1 key that follows its EC parameters.
     let _proxy =
         fixture.start_https_proxy("curve.pem", "curve.key").await.unwrap_or_else(|output| panic!("{output}"));
 }
@@ -231,11 +232,11 @@ async fn unusable_files_are_reported_without_leaking_a_key() {
     for (script, expected) in [
         (
             "cp shop.key c; cp shop.pem k",
-            "c: a private key is in there, and no certificate: are the two files exchanged?",
+            "c: found a private key but no certificate: are the two files swapped?",
         ),
-        ("cp shop.pem c; cp shop.pem k", "k: a certificate is in there, and no private key"),
+        ("cp shop.pem c; cp shop.pem k", "k: found a certificate but no private key"),
         ("cp shop.pem c; cp curve.key k", "k is not the key of c"),
-        ("cp shop.csr c; cp shop.key k", "c: this is the request for a certificate"),
+        ("cp shop.csr c; cp shop.key k", "c: found a certificate signing request"),
         (
             "cp shop.pem c; openssl pkcs8 -topk8 -in shop.key -passout pass:x -out k",
             "k: the private key is encrypted",
@@ -249,16 +250,16 @@ async fn unusable_files_are_reported_without_leaking_a_key() {
             "pkcs12 -nodes -in k",
         ),
         ("openssl crl2pkcs7 -nocrl -certfile chain.pem -out c; cp shop.key k", "pkcs7 -print_certs -in c"),
-        ("cp shop.pem c; head -c 900 shop.key > k", "k: line 1: what begins here has no END line"),
-        ("cp shop.pem c; sed 5d shop.key > k", "k: line 1: some of what begins here is missing"),
-        ("cp shop.pem c; sed 1d shop.key > k", "k: line 27: an END line without its BEGIN line"),
-        ("cp shop.pem c; sed 's/-----BEGIN/----BEGIN/' shop.key > k", "k: line 1: this line is damaged"),
+        ("cp shop.pem c; head -c 900 shop.key > k", "k: line 1: PEM block has no END line"),
+        ("cp shop.pem c; sed 5d shop.key > k", "k: line 1: PEM block is incomplete"),
+        ("cp shop.pem c; sed 1d shop.key > k", "k: line 27: END line without a BEGIN line"),
         (
-            "cp shop.pem c; sed '3s/^./?/' shop.key > k",
-            "k: line 3: there is something in it that is not base64",
+            "cp shop.pem c; sed 's/-----BEGIN/----BEGIN/' shop.key > k",
+            "k: line 1: malformed BEGIN or END line",
         ),
-        ("cp shop.pem c; sed 's/PRIVATE KEY/SECRET/' shop.key > k", "k: no private key in there"),
-        ("cp shop.pem c; sed '/-----/d' shop.key > k", "k: line 1: this is no PEM"),
+        ("cp shop.pem c; sed '3s/^./?/' shop.key > k", "k: line 3: invalid base64 character in PEM block"),
+        ("cp shop.pem c; sed 's/PRIVATE KEY/SECRET/' shop.key > k", "k: no private key found"),
+        ("cp shop.pem c; sed '/-----/d' shop.key > k", "k: line 1: not a PEM file"),
         ("cp shop.pem c; sed 's/-----.*-----//; 3s/^./-----BEGIN /' shop.key > k", "k: line 3: "),
         ("cat shop.pem shop.key > c; head -c 500 ca.pem >> c; cp c k", "c: line "),
     ] {
@@ -267,7 +268,7 @@ async fn unusable_files_are_reported_without_leaking_a_key() {
         assert!(output.contains(expected), "{script}: {output}");
         secrets.assert_not_in(script, output.as_bytes());
     }
-    // The content in place of a path.
+    // The key's content is passed instead of a path.
     for key in ["shop.key", "curve.key", "old.key"] {
         let (key, bare) = (
             fixture.read(key),
@@ -281,7 +282,7 @@ async fn unusable_files_are_reported_without_leaking_a_key() {
             }
         }
     }
-    // An expired one is served, and it is said that it has expired.
+    // An expired certificate is served, with a warning.
     fixture.run(
         "openssl x509 -req -in shop.csr -CA ca.pem -CAkey ca.key -days -1 -out late.pem 2>/dev/null || true",
     );
@@ -290,7 +291,11 @@ async fn unusable_files_are_reported_without_leaking_a_key() {
             .start_https_proxy("late.pem", "shop.key")
             .await
             .unwrap_or_else(|output| panic!("{output}"));
-        assert!(proxy.output().contains("a certificate has expired"), "{}", proxy.output());
+        assert!(
+            proxy.output().contains("certificate has expired; clients will reject it"),
+            "{}",
+            proxy.output()
+        );
     }
 }
 
@@ -399,7 +404,7 @@ async fn a_fleet_neither_stores_nor_outputs_secrets() {
     for (certificate, key) in [("shop.pem", "cut.key"), ("shop.key", "shop.pem"), ("shop.pem", "curve.key")] {
         apply(&https(&path(certificate), &path(key)), "", 1).await;
     }
-    // The key itself in place of its name.
+    // The key's content is given instead of its path.
     for key in [fixture.read("shop.key"), one_line] {
         apply(&https(&path("shop.pem"), &key), "", 2).await;
         apply("9001", &format!("description = {key:?}"), 2).await;
@@ -420,16 +425,16 @@ async fn a_fleet_neither_stores_nor_outputs_secrets() {
         all_output += &fleet.cli(args.iter().copied()).await.to_string();
     }
     all_output += &get(fleet.node(0).admin_address(), "/metrics").await.unwrap().1;
-    secrets.assert_not_in("what is answered", all_output.as_bytes());
+    secrets.assert_not_in("command output and metrics", all_output.as_bytes());
     fleet.node_mut(0).stop().await;
     let mut scanned = 0;
     let found = files(&fleet.node(0).data_dir()).into_iter().chain(files(&fleet.directory().join("n1")));
-    // A socket has nothing in it.
+    // Skip sockets, which have no content.
     for file in found.filter(|file| file.is_file()) {
         secrets.assert_not_in(&file.display().to_string(), &fs::read(&file).unwrap());
         scanned += 1;
     }
-    assert!(scanned > 5, "the log and the store are in there");
+    assert!(scanned > 5, "the log and the store must have been scanned");
 }
 
 fn files(directory: &Path) -> Vec<PathBuf> {

@@ -1,6 +1,6 @@
-//! The leader dies at each phase of a rollout. Every rollout ends, one wave at a time, and no client of
-//! the other nodes notices. A leader that dies while it takes the new generation itself, and stays away,
-//! has failed: that rollout goes back.
+//! Kills the leader in each phase of a rollout. Every rollout must finish, one wave at a time, without client errors on
+//! the other nodes. A leader that dies while activating the new generation and stays down counts as failed, so that
+//! rollout is rolled back.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -21,7 +21,7 @@ use tokio::{
 
 use crate::PROGRAM;
 
-/// `progress_deadline` of the spec, twice an election, and what a slow machine adds.
+/// The spec's `progress_deadline`, plus two elections and a margin for a slow machine.
 const DEADLINE: Duration = Duration::from_secs(40);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,7 +59,7 @@ struct Totals {
     operations: u64,
 }
 
-/// One rollout whose leader dies at `phase`. `round` makes it another spec than the one before.
+/// Runs one rollout and kills the leader in `phase`. `round` makes the spec differ from the previous one.
 async fn kill_leader_in_phase(fleet: &mut TestFleet, phase: Phase, round: usize, totals: &mut Totals) {
     let (old, new) = (Echo::start("old"), Echo::start(&format!("new-{round}")));
     fleet.wait_until_settled().await;
@@ -76,7 +76,7 @@ async fn kill_leader_in_phase(fleet: &mut TestFleet, phase: Phase, round: usize,
     let load = Load::tcp(addresses.iter().copied()).per_second(200).start();
     let file = fleet.file("next.toml", &app(&new, "800ms", round));
     fleet.cli_at(others[0], ["app", "apply", "-f", &file, "--wait=committed"]).await.assert_exit(0);
-    // What is committed is proposed: that one needs no look.
+    // The rollout is proposed as soon as the change is committed, so that phase needs no polling.
     if phase != Phase::Proposed {
         wait_for_phase(fleet, leader, phase).await;
     }
@@ -89,7 +89,7 @@ async fn kill_leader_in_phase(fleet: &mut TestFleet, phase: Phase, round: usize,
             let is_active = |step: &&str| matches!(*step, "shifting" | "monitoring");
             let waves = rollout.steps.iter().map(|step| step.step.as_str()).filter(is_active).count();
             assert!(waves <= 1, "two waves at once after {phase:?}: {rollout:?}");
-            // The leader may die before it tells this node that the newest one is committed.
+            // The leader may die before this node learns that the newest rollout is committed.
             let is_ours = rollout.to > before;
             if is_ours
                 && rollout.finished
@@ -98,7 +98,7 @@ async fn kill_leader_in_phase(fleet: &mut TestFleet, phase: Phase, round: usize,
                 break rollout.clone();
             }
         }
-        assert!(died.elapsed() < DEADLINE, "it does not end after {phase:?}: {rollout:?}");
+        assert!(died.elapsed() < DEADLINE, "the rollout did not finish after {phase:?}: {rollout:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     };
     let expected_origin = match rollout.state.as_str() {
@@ -117,13 +117,13 @@ async fn kill_leader_in_phase(fleet: &mut TestFleet, phase: Phase, round: usize,
     }
     let report = load.stop().await;
     let (state, reason) = (&rollout.state, &rollout.reason);
-    eprintln!("{phase:?}: {state} {} ms after the death: {reason}; {report}", died.elapsed().as_millis());
+    eprintln!("{phase:?}: {state} {} ms after the kill: {reason}; {report}", died.elapsed().as_millis());
     totals.operations += report.total();
     report.assert_clean();
 
     fleet.node_mut(leader).start().await;
     wait_for_origin(fleet.node(leader).port(9000), &expected_origin).await;
-    // The other generation is let go of everywhere, at its deadline at the latest.
+    // The other generation is removed from all nodes, at its drain deadline at the latest.
     let kept = eventually("one generation is left", DEADLINE, async || {
         let mut client = fleet.node(others[0]).client().await.map_err(|err| err.to_string())?;
         let request = DescribeAppRequest { app: "web".to_owned() };
@@ -141,7 +141,7 @@ async fn kill_leader_in_phase(fleet: &mut TestFleet, phase: Phase, round: usize,
     assert_eq!(kept, expected, "{rollout:?}");
 }
 
-/// Looks at the leader until the rollout is in `phase`.
+/// Polls the leader until the rollout is in `phase`.
 async fn wait_for_phase(fleet: &TestFleet, leader: usize, phase: Phase) {
     let started = Instant::now();
     loop {
@@ -150,14 +150,14 @@ async fn wait_for_phase(fleet: &TestFleet, leader: usize, phase: Phase) {
             if phase.is_current(rollout) {
                 return;
             }
-            assert!(!rollout.finished, "{phase:?} was not seen: {rollout:?}");
+            assert!(!rollout.finished, "the rollout finished before {phase:?} was observed: {rollout:?}");
         }
-        assert!(started.elapsed() < DEADLINE, "never {phase:?}: {rollout:?}");
+        assert!(started.elapsed() < DEADLINE, "timed out waiting for {phase:?}: {rollout:?}");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
 
-/// A readiness probe makes preparing long enough to be hit.
+/// Returns the app's spec. Its readiness probe makes the preparing phase long enough to kill the leader in it.
 fn app(origin: &Echo, bake: &str, round: usize) -> String {
     let probe = r#"
 [[app.probe]]
@@ -180,7 +180,7 @@ async fn newest_rollout(fleet: &TestFleet, node: usize) -> Result<Rollout, Strin
 }
 
 async fn wait_for_origin(address: SocketAddr, name: &str) {
-    eventually(&format!("{name} answers at {address}"), SOON, async || match whoami(address).await {
+    eventually(&format!("{name} responds at {address}"), SOON, async || match whoami(address).await {
         Ok(response) if response == name => Ok(()),
         Ok(response) => Err(response),
         Err(err) => Err(err.to_string()),
@@ -212,7 +212,7 @@ async fn ten_leaders_lost_at_each_phase() {
     kill_leader_in_each_phase(10).await;
 }
 
-/// Each clock is an hour or more away from the others, and the leader's jumps.
+/// The nodes' clocks are at least an hour apart, and the leader's clock jumps.
 #[tokio::test]
 async fn bake_and_drain_timers_are_unaffected_by_leader_changes_and_clock_jumps() {
     const HOUR: i64 = 3_600;
@@ -242,9 +242,9 @@ async fn bake_and_drain_timers_are_unaffected_by_leader_changes_and_clock_jumps(
     fleet.cli(["node", "drain", &drained].into_iter().chain(options)).await.assert_exit(0);
     assert_still_in_progress(&fleet, &drained).await;
 
-    // Another one leads, by a clock that is hours away.
+    // Force the election of another leader, whose clock differs by hours.
     fleet.node(leader).pause();
-    let next = eventually("another node leads", SOON, async || {
+    let next = eventually("another node is the leader", SOON, async || {
         let other = fleet.node((leader + 1) % 3).status().await.map_err(|err| err.to_string())?;
         let next = fleet.nodes().iter().position(|node| node.name() == other.leader_name);
         next.filter(|next| *next != leader).ok_or(other.leader_name)
@@ -253,14 +253,14 @@ async fn bake_and_drain_timers_are_unaffected_by_leader_changes_and_clock_jumps(
     fleet.node(leader).resume();
     assert_still_in_progress(&fleet, &drained).await;
 
-    // Its clock is put right, or wrong.
+    // The new leader's clock jumps forwards, then backwards.
     for seconds in [24 * HOUR, -24 * HOUR] {
         clocks[next].set(seconds);
         assert_still_in_progress(&fleet, &drained).await;
     }
 }
 
-/// The coordinator has planned since, and both the bake and the drain go on.
+/// Makes the coordinator plan again, and checks that both the bake and the drain are still in progress.
 async fn assert_still_in_progress(fleet: &TestFleet, drained: &str) {
     let origin = Echo::start("other");
     let other = spec::app("other", "9001", &[origin.address()], "");

@@ -1,5 +1,5 @@
-//! The files of `deploy/load-balancer` as they are, in a network that has the addresses they name: an app applied from
-//! its file, nodes, a balancer on a machine of its own. The target learns who the client is.
+//! Runs the unmodified files of `deploy/load-balancer` in a network with the addresses that they use: the app spec, the
+//! nodes, and a load balancer in its own namespace. The target must receive the client's address.
 //!
 //! Needs root and network namespaces.
 
@@ -30,7 +30,7 @@ fn shipped_file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/load-balancer").join(name)
 }
 
-/// Nodes, targets and clients here, the balancer behind a link.
+/// Nodes, targets and clients share one network namespace; the load balancer is in another, behind a veth pair.
 const NETWORK: &str = "
     ip link set lo up
     mount -t tmpfs none /run
@@ -43,7 +43,7 @@ const NETWORK: &str = "
     for address in 10.0.0.50 10.0.0.11 10.0.0.12 10.0.0.13; do ip address add $address/24 dev nodes; done
     for address in 10.0.1.1 10.0.1.2; do ip address add $address/32 dev lo; done";
 
-/// Answers each request with its `x-forwarded-for`.
+/// Starts targets that respond to each request with its `x-forwarded-for` header.
 async fn serve_targets() -> JoinSet<()> {
     let mut targets = JoinSet::new();
     for address in ["10.0.1.1:3000", "10.0.1.2:3000"] {
@@ -57,7 +57,7 @@ async fn serve_targets() -> JoinSet<()> {
                     while !head.ends_with(b"\r\n\r\n") {
                         match stream.read_buf(&mut head).await {
                             Ok(1..) => {}
-                            // A check.
+                            // A TCP health check.
                             Ok(0) | Err(_) => return,
                         }
                     }
@@ -76,7 +76,7 @@ async fn serve_targets() -> JoinSet<()> {
     targets
 }
 
-/// What the target says of a client that comes from [`CLIENT`].
+/// Sends a request from [`CLIENT`], and returns the client address that the target has received.
 async fn client_address_at_target() -> Result<String, String> {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind((CLIENT, 0).into()).unwrap();
@@ -94,7 +94,7 @@ async fn client_address_at_target() -> Result<String, String> {
     }
 }
 
-/// On the balancer's machine, until it is dropped.
+/// A process in the load balancer's network namespace. It is stopped on drop.
 struct BalancerProcess(Child);
 
 impl BalancerProcess {
@@ -108,7 +108,7 @@ impl BalancerProcess {
 
 impl Drop for BalancerProcess {
     fn drop(&mut self) {
-        // Asked, it ends its workers too.
+        // On SIGTERM the load balancer also stops its workers.
         let pid = nix::unistd::Pid::from_raw(i32::try_from(self.0.id()).unwrap());
         let _gone = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGTERM);
         drop(self.0.wait());
@@ -139,7 +139,7 @@ async fn the_target_receives_the_client_address_behind_each_shipped_balancer() {
     let fleet = start_fleet().await;
     fleet.cli(["app", "apply", "-f", shipped_file("web.toml").to_str().unwrap()]).await.assert_exit(0);
     fleet.cli(["balancer", "add", "envoy", "mesh", "--port", "7403"]).await.assert_exit(0);
-    // What `lb export` writes for this app is no less than what is shipped.
+    // The configurations from `lb export` must work as well as the shipped ones.
     let export = async |format: &str, name: &str| {
         let file = fleet.directory().join(name).to_str().unwrap().to_owned();
         fleet.cli(["lb", "export", format, "--app", "web", "--file", &file]).await.assert_exit(0);
@@ -168,7 +168,7 @@ async fn the_target_receives_the_client_address_behind_each_shipped_balancer() {
     ] {
         let Some(program) = peers::program(program) else { continue };
         let _balancer = BalancerProcess::start(&fleet, &program, &arguments);
-        eventually(&format!("{} says who the client is", arguments[2]), SOON, async || {
+        eventually(&format!("{} forwards the client address", arguments[2]), SOON, async || {
             let log = || fs::read_to_string(fleet.directory().join("balancer.log")).unwrap();
             match client_address_at_target().await {
                 Ok(client) if client == CLIENT.to_string() => Ok(()),

@@ -1,4 +1,4 @@
-//! `flotilla logs`: what clients asked of all nodes, in order of time.
+//! Tests `flotilla logs`, which merges the access logs of all nodes in time order.
 
 use std::{
     fs,
@@ -20,7 +20,7 @@ use tokio::time::timeout;
 
 use crate::PROGRAM;
 
-/// The records that a node tells, asked with these arguments.
+/// Runs `flotilla logs` with these arguments against one node, and returns the records.
 async fn fetch_logs(fleet: &TestFleet, node: usize, arguments: &[&str]) -> Vec<Value> {
     let command = ["logs", "-o", "json"].into_iter().chain(arguments.iter().copied());
     let output = fleet.cli_at(node, command).await.assert_exit(0);
@@ -45,7 +45,7 @@ async fn every_node_lists_the_requests_of_all_nodes_in_order_with_the_apps_event
         assert_eq!(get(fleet.node(node).port(8080), path).await.unwrap().0, 200);
     }
     for node in 0..3 {
-        eventually("every node tells all of them", SOON, async || {
+        eventually("the node lists all requests", SOON, async || {
             let records = fetch_logs(&fleet, node, &["web"]).await;
             let times: Vec<_> = records.iter().map(|record| record["time"].as_str().unwrap()).collect();
             assert!(times.is_sorted(), "{records:#?}");
@@ -73,7 +73,7 @@ async fn every_node_lists_the_requests_of_all_nodes_in_order_with_the_apps_event
     fleet.cli(["logs", "wbe"]).await.assert_exit(6).assert_contains("did you mean `web`?");
 }
 
-/// Mounts a `/run` of its own, in which a journal can run beside that of the machine.
+/// Mounts a private `/run`, so that a second journald can run beside the host's.
 const PRIVATE_RUN_SCRIPT: &str = "
     ip link set lo up
     mount -t tmpfs none /run
@@ -91,7 +91,7 @@ async fn each_request_is_logged_to_the_journal_once_journald_is_running() {
     fleet.apply(&spec::app("web", "\"http:8080\"", &[origin.address()], journal)).await.assert_exit(0);
     let node = fleet.node(0);
     assert_eq!(get(node.port(8080), "/before").await.unwrap().0, 200);
-    eventually("the line without a journal is counted", SOON, async || {
+    eventually("the line dropped without journald is counted", SOON, async || {
         let (_, metrics) = get(node.admin_address(), "/metrics").await?;
         let lost = "flotilla_log_lines_lost_total{reason=\"receiver\"} 1\n";
         if metrics.contains(lost) { Ok(()) } else { Err(metrics) }
@@ -123,7 +123,7 @@ async fn each_request_is_logged_to_the_journal_once_journald_is_running() {
         if has("/a?b=1") && has("/c") && !has("/before") { Ok(()) } else { Err(format!("{lines:?}")) }
     })
     .await;
-    // Should the test fail before this, it ends with the namespaces.
+    // If the test fails before this point, journald is killed with the namespaces.
     journald.kill().unwrap();
     journald.wait().unwrap();
 }
@@ -135,7 +135,7 @@ async fn an_app_without_an_access_log_is_recorded_while_its_logs_are_followed() 
     fleet.apply(&spec::app("web", "\"http:8080\"", &[origin.address()], "")).await.assert_exit(0);
     let cli = fleet.cli_with_program(Path::new(PROGRAM), &[0]);
     let (_process, mut lines) = cli.spawn(&["logs", "web", "-f", "-o", "json"]);
-    // The events that are told first say that all nodes listen.
+    // The initial events arrive only after all nodes have started recording.
     let mut records = Vec::new();
     for wanted in ["", "/0", "/1"] {
         if let Some(node) = wanted.strip_prefix('/') {

@@ -1,7 +1,7 @@
-//! Millions of connections over a thousand shifts: not one fails, and each answer is checked.
+//! A soak test: millions of connections across a thousand traffic shifts. None may fail, and every response is checked.
 //!
-//! `CONNECTIONS` and `SHIFTS` say how many, and with `TOTALS=FILE` what was counted is kept after each
-//! shift, so that a run that was stopped goes on where it stood.
+//! `CONNECTIONS` and `SHIFTS` set the counts. With `TOTALS=FILE` the totals are saved after each shift, so that an
+//! interrupted run can resume.
 
 use std::{env, fmt, fs, path::PathBuf};
 
@@ -31,7 +31,7 @@ impl Totals {
         self.failed += report.failed();
     }
 
-    /// As [`fmt::Display`] wrote it.
+    /// Parses the output of the [`fmt::Display`] implementation.
     fn parse(text: &str) -> Option<Self> {
         let mut numbers = text.split_whitespace().filter_map(|word| word.parse().ok());
         Some(Self { connections: numbers.next()?, failed: numbers.next()?, shifts: numbers.next()? })
@@ -45,8 +45,8 @@ impl fmt::Display for Totals {
     }
 }
 
-/// New TCP connections and new HTTP connections, half of each, as fast as the machine opens them; and on
-/// each shift both apps move to the other targets. `file`: where `totals` are from, and go.
+/// Opens TCP and HTTP connections in equal parts, as fast as the machine can, while each shift moves both apps to the
+/// other targets. `totals` is the starting point, and is saved to `file` after each shift.
 async fn run(goal: Totals, mut totals: Totals, file: Option<PathBuf>) -> Totals {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let echoes = NAMES.map(origin::Echo::start);
@@ -66,9 +66,9 @@ async fn run(goal: Totals, mut totals: Totals, file: Option<PathBuf>) -> Totals 
             Load::http(fleet.port(8080), "/").clients(8).start(),
         ];
         let shift = totals.shifts + 1;
-        // In hours a leader may change, and an apply that was not answered is made again: it changes nothing
-        // twice.
-        eventually(&format!("shift {shift} is made"), SOON * 4, async || {
+        // Over hours the leader may change. An apply that got no response is retried, which is safe because it is
+        // idempotent.
+        eventually(&format!("shift {shift} is applied"), SOON * 4, async || {
             let applied = fleet.apply(&specs(shift)).await;
             if applied.code == Some(0) { Ok(()) } else { Err(applied) }
         })
@@ -77,7 +77,7 @@ async fn run(goal: Totals, mut totals: Totals, file: Option<PathBuf>) -> Totals 
         for address in fleet.port(9000) {
             assert_eq!(whoami(address).await.unwrap(), name, "after shift {shift} at {address}");
         }
-        eventually("the share of this shift is done", SOON * 100, async || {
+        eventually("the connections of this shift have finished", SOON * 100, async || {
             let finished: u64 = loads.iter().map(RunningLoad::finished).sum();
             if finished >= share { Ok(()) } else { Err(format!("{finished} of {share}")) }
         })

@@ -1,4 +1,4 @@
-//! Machines for nodes, and people who work there or elsewhere.
+//! Network namespaces that act as separate machines for nodes, and helpers to run the CLI locally or remotely.
 
 use std::{cell::Cell, net::Ipv4Addr, path::Path, process::Command};
 
@@ -13,10 +13,11 @@ use futures_util::future::join_all;
 
 use crate::PROGRAM;
 
-/// The machine of the test.
+/// The address of the test's own namespace.
 pub(crate) const TEST_HOST: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 254);
 
-/// Four machines on one link, and this one. In a corner of 198.18.0.0/15, which is for such tests (RFC 2544).
+/// Creates four machines on a bridge in the test's namespace, in 198.18.0.0/15, which is reserved for benchmarks (RFC
+/// 2544).
 const SETUP_SCRIPT: &str = "
     ip link set lo up
     mkdir -p /run/netns
@@ -33,7 +34,7 @@ const SETUP_SCRIPT: &str = "
         ip -n m$n link set lo up
     done";
 
-/// Whether the caller has them: see [`network::enter_namespace`].
+/// Returns whether the test is running with these machines and should continue. See [`network::enter_namespace`].
 pub(crate) fn setup_machines() -> bool {
     network::enter_namespace(SETUP_SCRIPT)
 }
@@ -42,13 +43,13 @@ pub(crate) fn address(machine: u8) -> Ipv4Addr {
     Ipv4Addr::new(198, 18, 0, machine)
 }
 
-/// A node on each of the first machines; each knows all of them. None belongs to a cluster.
+/// Starts a node on each of the first `machines` machines, with all of them in its join list. No cluster is created.
 pub(crate) async fn start_nodes(machines: u8) -> TestFleet {
     let mut fleet = TestFleet::empty(PROGRAM);
     for machine in 1..=machines {
         let settings = NodeSettings {
             join: (1..=machines).map(|machine| (address(machine), 7400).into()).collect(),
-            // So that no leader is lost to a busy machine: that is another story.
+            // A slow heartbeat keeps a busy host from causing elections, which these tests are not about.
             heartbeat_ms: 400,
             ..NodeSettings::default()
         };
@@ -78,12 +79,12 @@ pub(crate) async fn wait_for_members_at(fleet: &TestFleet, node: usize, count: u
     .await;
 }
 
-/// From here, as somebody with a home of his own.
+/// Runs the CLI from the test's namespace, as a user with the home directory `home`. Returns the exit code and output.
 pub(crate) fn as_user(fleet: &TestFleet, home: &str, arguments: &str) -> (Option<i32>, String) {
     as_user_with_env(fleet, home, [], arguments)
 }
 
-/// The same, with more environment variables.
+/// Like `as_user`, with additional environment variables.
 pub(crate) fn as_user_with_env<'a>(
     fleet: &TestFleet,
     home: &str,
@@ -108,10 +109,10 @@ pub(crate) fn as_user_with_env<'a>(
 #[track_caller]
 pub(crate) fn assert_output((code, output): (Option<i32>, String), expected: i32, expected_text: &str) {
     assert_eq!(code, Some(expected), "{output}");
-    assert!(output.contains(expected_text), "`{expected_text}` is not said: {output}");
+    assert!(output.contains(expected_text), "`{expected_text}` is not in the output: {output}");
 }
 
-/// On the machine itself, as `user` and without any certificate.
+/// Runs the CLI on a node's own machine, as `user` and without a client certificate.
 pub(crate) fn on_machine(machine: u8, user: &str, arguments: &str) -> (Option<i32>, String) {
     let script = format!(
         "ip netns exec m{machine} setpriv --reuid={user} --clear-groups env -u XDG_CONFIG_HOME HOME=/nowhere {PROGRAM} --addr {} {arguments}",
@@ -122,7 +123,7 @@ pub(crate) fn on_machine(machine: u8, user: &str, arguments: &str) -> (Option<i3
     (output.status.code(), String::from_utf8_lossy(&text).into_owned())
 }
 
-/// An app on all nodes, and requests to it that are counted. They end when both are dropped.
+/// Applies an app on all nodes and starts HTTP load against it. The origin and the load stop when they are dropped.
 pub(crate) async fn start_traffic(fleet: &TestFleet) -> (origin::Http, RunningLoad) {
     let web = origin::Http::start_at("web", (TEST_HOST, 0).into()).unwrap();
     fleet.apply(&spec::app("web", "\"http:8080\"", &[web.address()], "")).await.assert_exit(0);
@@ -130,11 +131,11 @@ pub(crate) async fn start_traffic(fleet: &TestFleet) -> (origin::Http, RunningLo
     (web, load)
 }
 
-/// Apps that are added through each node at least.
+/// The minimum number of apps that are added through each node.
 const MIN_WRITES: usize = 10;
 
-/// Adds apps through every node at once, as long as `during` goes on and somewhat longer. None may be refused, and none may be
-/// missing after it.
+/// Adds apps through all nodes concurrently, at least until `during` completes. No write may be rejected, and none may
+/// be missing afterwards.
 pub(crate) async fn with_concurrent_writes<T>(
     fleet: &TestFleet,
     kind: &str,
@@ -161,7 +162,7 @@ pub(crate) async fn with_concurrent_writes<T>(
     let listed = fleet.cli(["app", "list", "-o", "json"]).await.assert_exit(0).stdout;
     let names = names.concat();
     let missing: Vec<_> = names.iter().filter(|name| !listed.contains(&format!("\"{name}\""))).collect();
-    assert!(missing.is_empty(), "{missing:?} are lost: {listed}");
-    eprintln!("{} changes {kind}, and none is lost", names.len());
+    assert!(missing.is_empty(), "{missing:?} were lost: {listed}");
+    eprintln!("{} writes ({kind}), none lost", names.len());
     outcome
 }

@@ -1,7 +1,7 @@
-//! Stories with real nodes, a topic a module. They are one program, because every further one takes time to link.
+//! End-to-end tests with real nodes, one module per topic. They form a single binary to keep link time down.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
-#![allow(clippy::print_stderr, reason = "what was counted or skipped is said")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+#![allow(clippy::print_stderr, reason = "tests print their counts and skip notices")]
 
 #[macro_use(test)]
 extern crate flotilla_panics as tokio;
@@ -58,5 +58,5 @@ mod traffic;
 mod udp;
 mod wasm_modules;
 
-/// The `flotilla` that the tests run.
+/// The path of the `flotilla` binary under test.
 const PROGRAM: &str = env!("CARGO_BIN_EXE_flotilla-under-test");

@@ -1,4 +1,4 @@
-//! What is gone leaves `/metrics`.
+//! Stale series are removed from `/metrics`.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use flotilla_chaos_tests::{
 
 use crate::PROGRAM;
 
-/// Series with this label.
+/// Returns the node's series that contain `label`.
 async fn series(fleet: &TestFleet, node: usize, label: &str) -> Vec<String> {
     let (_, metrics) = get(fleet.node(node).admin_address(), "/metrics").await.unwrap();
     metrics.lines().filter(|line| line.contains(label)).map(str::to_owned).collect()
@@ -29,7 +29,7 @@ async fn wait_for_series(fleet: &TestFleet, node: usize, label: &str, expected: 
 
 #[tokio::test]
 async fn series_of_deleted_apps_targets_routes_and_balancers_are_removed() {
-    // Ports close sooner where no connection can be on its way for long.
+    // Without SYN-ACK retries, half-open connections expire quickly, so ports close sooner.
     let commands = "ip link set lo up; echo 0 > /proc/sys/net/ipv4/tcp_synack_retries";
     if !network::enter_namespace(commands) {
         return;
@@ -63,7 +63,7 @@ async fn series_of_deleted_apps_targets_routes_and_balancers_are_removed() {
 
     fleet.cli(["app", "delete", "guest", "--yes", "--wait=closed"]).await.assert_exit(0);
     wait_for_series(&fleet, 0, "app=\"guest\"", false).await;
-    // It begins anew.
+    // The counters of a recreated app start from zero.
     apply("second", new.address()).await;
     wait_for_series(&fleet, 0, "code_class=\"2xx\",route=\"second\"} 1", true).await;
 }
@@ -79,7 +79,7 @@ async fn a_former_leader_exports_no_balancer_or_peer_series() {
     }
     fleet.node(old).pause();
     let next = (old + 1) % 3;
-    eventually("another node leads", SOON, async || {
+    eventually("another node is the leader", SOON, async || {
         let status = fleet.node(next).status().await.map_err(|err| err.message().to_owned())?;
         let other = !status.leader_name.is_empty() && status.leader_name != fleet.node(old).name();
         if other { Ok(()) } else { Err(status.leader_name) }

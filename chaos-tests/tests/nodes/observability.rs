@@ -1,5 +1,5 @@
-//! What a fleet tells of itself, read by the programs that it is for: `promtool`, and a Prometheus with the rules and the
-//! dashboard of `deploy/observe`.
+//! Checks the fleet's metrics with `promtool`, and with a Prometheus that uses the rules and the dashboard in
+//! `deploy/observe`.
 
 use std::{
     collections::BTreeSet,
@@ -24,7 +24,7 @@ use serde_json::Value;
 
 use crate::PROGRAM;
 
-/// An app with a route of its own, whose targets are checked, and whose metrics tell all that they can.
+/// Spec lines for an app with a route, health checks and the most detailed metrics.
 const DETAILED: &str = "
 check = { type = \"tcp\", interval = \"100ms\", fall = 1 }
 metrics = { detail = \"target\" }
@@ -54,7 +54,7 @@ async fn metrics_pass_promtool_and_detailed_series_are_limited() {
         let node = fleet.node(node);
         assert_eq!(get(node.port(8080), "/api/1").await.unwrap().0, 204);
         assert_eq!(get(node.port(8080), "/").await.unwrap().0, 200);
-        let metrics = eventually("the details are there", SOON, async || {
+        let metrics = eventually("the detailed series are exported", SOON, async || {
             let (_, metrics) = get(node.admin_address(), "/metrics").await?;
             let expected = [
                 format!("flotilla_route_request_duration_seconds_count{{app=\"web\",route=\"{route}\"}}"),
@@ -88,7 +88,7 @@ async fn metrics_pass_promtool_and_detailed_series_are_limited() {
         assert!(value("flotilla_runtime_busy_seconds_total{runtime=\"traffic\"} ") > 0.0);
         assert!(value("flotilla_raft_fsync_duration_seconds_count ") > 0.0);
         assert!(value("flotilla_raft_commit_index ") > 0.0);
-        assert!(value("flotilla_clock_skew_seconds ").abs() < 2.0, "all have the clock of this machine");
+        assert!(value("flotilla_clock_skew_seconds ").abs() < 2.0, "all nodes share the host's clock");
         assert_promtool_accepts(&metrics);
     }
     let has_series = async |line: &str| {
@@ -98,9 +98,9 @@ async fn metrics_pass_promtool_and_detailed_series_are_limited() {
     assert!(has_series("flotilla_admin_requests_total{method=\"ApplyApps\",code=\"Ok\"} ").await);
     fleet.cli(["app", "get", "nobody"]).await.assert_exit(6);
     assert!(has_series("flotilla_admin_requests_total{method=\"DescribeApp\",code=\"NotFound\"} ").await);
-    assert!(!has_series("flotilla_admin_requests_total{method=\"Append").await, "members are not counted");
+    assert!(!has_series("flotilla_admin_requests_total{method=\"Append").await, "peer RPCs are not counted");
     fleet.apply(&spec::app("web", "\"http:8080\"", &[origin.address()], "")).await.assert_exit(0);
-    eventually("what is not asked for any more is gone", SOON, async || {
+    eventually("the disabled series are removed", SOON, async || {
         let (_, metrics) = get(fleet.node(0).admin_address(), "/metrics").await?;
         let is_left =
             ["flotilla_route_request", "flotilla_target_re"].iter().any(|name| metrics.contains(name));
@@ -109,7 +109,7 @@ async fn metrics_pass_promtool_and_detailed_series_are_limited() {
     .await;
 }
 
-/// Lets `promtool` look at a page of metrics.
+/// Lints the metrics text with `promtool`, if it is installed.
 fn assert_promtool_accepts(metrics: &str) {
     let Some(promtool) = peers::program("promtool") else { return };
     let mut promtool = Command::new(promtool)
@@ -125,7 +125,7 @@ fn assert_promtool_accepts(metrics: &str) {
     assert!(output.status.success() && text.is_empty(), "{}: {text}", output.status);
 }
 
-/// A Prometheus that reads all nodes of a fleet every second, with the shipped rules.
+/// A Prometheus that scrapes all nodes of a fleet every second, with the shipped rules.
 struct Prometheus {
     process: Child,
     address: SocketAddr,
@@ -172,7 +172,7 @@ impl Prometheus {
         if status == 200 { Ok(response["data"].clone()) } else { Err(format!("{status}: {text}")) }
     }
 
-    /// The series that a query finds now.
+    /// Runs an instant query and returns the resulting series.
     async fn query(&self, query: &str) -> Result<Vec<Value>, String> {
         let encoded: String = query.bytes().map(|byte| format!("%{byte:02x}")).collect();
         let data = self
@@ -185,13 +185,13 @@ impl Prometheus {
 
 impl Drop for Prometheus {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may already have exited.
         drop(self.process.kill());
         drop(self.process.wait());
     }
 }
 
-/// Every query of the dashboard as Grafana would send it if nothing was chosen.
+/// Returns every query of the dashboard, as Grafana would send it with all variables set to "All".
 fn queries() -> Vec<String> {
     let dashboard: Value =
         serde_json::from_str(&fs::read_to_string(shipped("dashboard.json")).unwrap()).unwrap();
@@ -234,7 +234,7 @@ async fn the_dashboard_and_the_alerts_work_in_a_real_prometheus() {
                 empty.push(query);
             }
         }
-        if empty.is_empty() { Ok(()) } else { Err(format!("nothing is found by {empty:#?}")) }
+        if empty.is_empty() { Ok(()) } else { Err(format!("no results for {empty:#?}")) }
     })
     .await;
     let names = prometheus.get("/api/v1/label/__name__/values").await.unwrap();
@@ -245,10 +245,10 @@ async fn the_dashboard_and_the_alerts_work_in_a_real_prometheus() {
     let documented = fs::read_to_string(docs_path).unwrap();
     for name in Regex::new(r"\b(flotilla|process)_[a-z_]+").unwrap().find_iter(&rules) {
         let is_known = names.contains(name.as_str()) || documented.contains(&format!("`{}`", name.as_str()));
-        assert!(is_known, "the rules name {}, which nobody exports", name.as_str());
+        assert!(is_known, "the rules use {}, which is neither exported nor documented", name.as_str());
     }
     let alerts = async || prometheus.query("ALERTS").await;
-    // A rule that was evaluated before every node had been read sees fewer voters than there are.
+    // A rule that was evaluated before all nodes were scraped counts too few voters.
     eventually("no alert is raised or pending in a healthy fleet", SOON, async || {
         let alerts = alerts().await?;
         if alerts.is_empty() { Ok(()) } else { Err(format!("{alerts:?}")) }
@@ -257,7 +257,7 @@ async fn the_dashboard_and_the_alerts_work_in_a_real_prometheus() {
 
     fleet.node_mut(2).kill();
     drop(origin);
-    eventually("Prometheus sees what is wrong", SOON, async || {
+    eventually("Prometheus raises the expected alerts", SOON, async || {
         let alerts = alerts().await?;
         let raised: BTreeSet<&str> =
             alerts.iter().filter_map(|alert| alert["metric"]["alertname"].as_str()).collect();

@@ -1,4 +1,5 @@
-//! What people do by hand with a running fleet: take a server out, look, check.
+//! Operator commands on a running fleet: draining a target, `top`, `check`, `tap`, `debug dump`, regions and shell
+//! completion.
 
 use std::{
     collections::BTreeSet,
@@ -26,7 +27,7 @@ use tokio::{
 
 use crate::PROGRAM;
 
-/// The targets that answer at an address, asked as often as it takes to hear from all of two targets.
+/// Returns the names of the targets that respond at `address`, from enough connections to reach both of two targets.
 async fn responding_targets(address: SocketAddr) -> Result<BTreeSet<String>, String> {
     let mut names = BTreeSet::new();
     for _ in 0..12 {
@@ -35,10 +36,10 @@ async fn responding_targets(address: SocketAddr) -> Result<BTreeSet<String>, Str
     Ok(names)
 }
 
-/// Waits until exactly these targets answer on every node.
+/// Waits until exactly these targets respond on every node.
 async fn wait_for_targets(fleet: &TestFleet, names: &[&str]) {
     let wanted: BTreeSet<String> = names.iter().map(|name| (*name).to_owned()).collect();
-    eventually(&format!("{names:?} answer on every node"), SOON, async || {
+    eventually(&format!("{names:?} respond on every node"), SOON, async || {
         for address in fleet.port(8080) {
             let actual = responding_targets(address).await?;
             if actual != wanted {
@@ -59,7 +60,7 @@ async fn a_drained_target_gets_no_new_connections_on_any_node_until_it_is_undrai
     fleet.apply(&spec::app("web", "8080", &addresses, policy)).await.assert_exit(0);
     wait_for_targets(&fleet, &["blue", "green"]).await;
 
-    // A session at the server that is to be repaired.
+    // Open a session to the target that is about to be drained.
     let mut session = loop {
         let mut stream = BufReader::new(TcpStream::connect(fleet.node(1).port(8080)).await.unwrap());
         if query_name(&mut stream).await == "blue" {
@@ -72,7 +73,7 @@ async fn a_drained_target_gets_no_new_connections_on_any_node_until_it_is_undrai
         .assert_exit(0)
         .assert_contains("flotilla target undrain web");
     wait_for_targets(&fleet, &["green"]).await;
-    assert_eq!(query_name(&mut session).await, "blue", "what had begun goes on");
+    assert_eq!(query_name(&mut session).await, "blue", "an existing session continues");
 
     let listing = fleet.cli(["target", "list", "web", "-o", "json"]).await.assert_exit(0).json();
     assert_eq!(
@@ -80,7 +81,7 @@ async fn a_drained_target_gets_no_new_connections_on_any_node_until_it_is_undrai
         (&"drained".into(), &0.into())
     );
     let described = fleet.cli(["app", "describe", "web"]).await.assert_exit(0).assert_contains("is drained");
-    assert!(described.stdout.contains("version     1\n"), "that is no new version: {described}");
+    assert!(described.stdout.contains("version     1\n"), "a drain creates no new version: {described}");
     fleet.cli(["events"]).await.assert_exit(0).assert_contains("drained by hand");
     fleet.cli(["target", "drain", "web", "10.9.9.9"]).await.assert_exit(6).assert_contains("E0311");
     let last = green.address().to_string();
@@ -91,7 +92,7 @@ async fn a_drained_target_gets_no_new_connections_on_any_node_until_it_is_undrai
         .assert_contains("E0312")
         .assert_contains("--yes");
 
-    // Neither a new leader, nor a restart, nor another version of the app brings it back.
+    // The target stays drained across a leader change, a restart and a new version of the app.
     let leader = fleet.leader().await;
     fleet.node_mut(leader).kill();
     fleet.leader().await;
@@ -159,11 +160,11 @@ async fn check_reports_problems_and_passes_on_a_healthy_fleet() {
         .await
         .assert_exit(0)
         .assert_contains("known by all 3 nodes")
-        .assert_contains("agrees on a change")
+        .assert_contains("commits a change")
         .assert_contains("3 ports");
 
     drop(origin);
-    let found = eventually("the target is missed", SOON, async || {
+    let found = eventually("the target is reported as unreachable", SOON, async || {
         let found = fleet.cli(["check", "-o", "short"]).await;
         let is_found = found.code == Some(1) && found.stdout.contains("no node reaches target");
         if is_found { Ok(found) } else { Err(found.to_string()) }
@@ -171,9 +172,9 @@ async fn check_reports_problems_and_passes_on_a_healthy_fleet() {
     .await;
     found.assert_contains("Status: ");
     fleet.node_mut(2).kill();
-    eventually("the node is missed", SOON, async || {
+    eventually("the node is reported as unreachable", SOON, async || {
         let found = fleet.cli(["check"]).await;
-        if found.stdout.contains("n3 says nothing") { Ok(()) } else { Err(found.to_string()) }
+        if found.stdout.contains("no diagnostics from n3") { Ok(()) } else { Err(found.to_string()) }
     })
     .await;
     fleet.cli_at(0, ["check", "--local"]).await.assert_exit(0).assert_contains("machine of n1");
@@ -231,9 +232,9 @@ async fn a_dump_has_all_nodes_and_no_secrets() {
     for name in ["cluster.json", "apps/web.json", "events.json", "nodes/n1/metrics.txt", "nodes/n2/log.txt"] {
         assert!(names.contains(&format!("flotilla/{name}\n")), "{name} is not in {names}");
     }
-    assert!(text.contains("flotilla_build_info") && text.contains("/cart"), "it has what it is for");
+    assert!(text.contains("flotilla_build_info") && text.contains("/cart"), "metrics or logs are missing");
     for secret in secrets.into_iter().chain([hash.as_str()]) {
-        assert!(!text.contains(secret), "{secret} is in it");
+        assert!(!text.contains(secret), "the dump contains {secret}");
     }
 }
 
@@ -267,16 +268,16 @@ async fn regions_are_shown_side_by_side_and_changed_one_after_the_other() {
     let rows: Vec<_> = text.lines().map(|line| line.split_whitespace().take(2).collect::<Vec<_>>()).collect();
     assert_eq!((code, rows), (Some(0), vec![vec!["REGION", "APP"], vec!["fra", "web"], vec!["ams", "web"]]));
 
-    // A version that cannot serve stops in the first region.
+    // The rollout of a broken version stops in the first region.
     let bad = regions[0].file("bad.toml", &spec::app("web", "8080", &["127.0.0.1:1"], "check = \"tcp\""));
     let (code, text) = run(&["--context", "all", "app", "apply", "-f", &bad]).await;
     assert!(
-        code == Some(1) && text.contains("as before: fra") && text.contains("--context ams,fra"),
+        code == Some(1) && text.contains("unchanged: fra") && text.contains("--context ams,fra"),
         "{text}"
     );
     regions[1].cli(["app", "describe", "web"]).await.assert_exit(0).assert_contains("version     1\n");
 
-    // One that is away does not hide the other, and decides the exit code.
+    // An unreachable region does not hide the other one, but determines the exit code.
     regions[1].node_mut(0).kill();
     for args in [&["cluster", "status"][..], &["node", "list"], &["top", "--once"]] {
         let (code, text) = run(&[&["--context", "all"], args].concat()).await;
@@ -286,10 +287,10 @@ async fn regions_are_shown_side_by_side_and_changed_one_after_the_other() {
         );
     }
     let (code, text) = run(&["--context", "all", "events"]).await;
-    assert!(code == Some(2) && text.contains("this is for one"), "{text}");
+    assert!(code == Some(2) && text.contains("this command supports only one"), "{text}");
 }
 
-/// Types a line and the key for completion in a real shell, and returns what the shell makes of it.
+/// Runs tab completion for `line` in a real shell and returns the output, or `None` if the shell is not installed.
 fn complete_in_shell(shell: &str, fleet: &TestFleet, line: &str) -> Option<String> {
     let program = peers::program(shell)?;
     let bin_dir = fleet.directory().join("bin");

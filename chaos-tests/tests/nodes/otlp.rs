@@ -1,5 +1,5 @@
-//! Traces and metrics at a receiver of OTLP, which is built from the protocol's own definition. It may be slow, absent, or
-//! say no; the clients do not notice.
+//! Exports traces and metrics to an OTLP collector that is built from the official protobuf definitions. A collector
+//! that is unresponsive or down must not affect clients.
 
 use std::{
     net::SocketAddr,
@@ -30,7 +30,7 @@ use crate::PROGRAM;
 
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 
-/// A target that remembers the head of each request.
+/// A target that records the head of each request.
 struct Target {
     address: SocketAddr,
     heads: Arc<Mutex<Vec<String>>>,
@@ -53,7 +53,7 @@ impl Target {
         Self { address, heads, _tasks: tasks }
     }
 
-    /// The `traceparent` that came with a request for this path.
+    /// Returns the `traceparent` header that the target received with the request for `path`.
     fn traceparent(&self, path: &str) -> Option<String> {
         let heads = self.heads.lock().unwrap();
         let head = heads.iter().find(|head| head.starts_with(&format!("GET {path} "))).unwrap();
@@ -65,7 +65,7 @@ impl Target {
 async fn serve_connection(mut stream: TcpStream, heads: Arc<Mutex<Vec<String>>>) {
     let mut head = Vec::new();
     loop {
-        // A check, or a connection that is not needed any more.
+        // EOF from a health check, or from a connection that is no longer needed.
         if !matches!(stream.read_buf(&mut head).await, Ok(1..)) {
             return;
         }
@@ -108,12 +108,12 @@ fn attribute(attributes: &[KeyValue], key: &str) -> Option<String> {
     }
 }
 
-/// The span of the request for a path, and those inside it.
+/// Waits for the server span of the request for `path`, and returns it with its child spans.
 async fn wait_for_trace(collector: &Collector, path: &str) -> (Span, Vec<Span>) {
-    eventually(&format!("the receiver has the trace of {path}"), SOON, async || {
+    eventually(&format!("the collector has the trace of {path}"), SOON, async || {
         let spans = collector.spans();
         let is_match = |span: &&Span| attribute(&span.attributes, "url.path").as_deref() == Some(path);
-        let request = spans.iter().find(is_match).cloned().ok_or(format!("{} others", spans.len()))?;
+        let request = spans.iter().find(is_match).cloned().ok_or(format!("{} other spans", spans.len()))?;
         let children = spans.into_iter().filter(|span| span.parent_span_id == request.span_id).collect();
         Ok::<_, String>((request, children))
     })
@@ -129,7 +129,7 @@ async fn a_trace_has_spans_for_endpoint_picks_and_attempts_and_metrics_are_expor
     ))
     .await;
     let target = Target::start().await;
-    // Its port is closed again, so every connection there is refused.
+    // The listener is dropped immediately, so connections to this address are refused.
     let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let more = "check = \"none\"\ntrace = { sample = 1.0 }";
     fleet.apply(&spec::app("web", "\"http:8080\"", &[closed, target.address], more)).await.assert_exit(0);
@@ -141,11 +141,11 @@ async fn a_trace_has_spans_for_endpoint_picks_and_attempts_and_metrics_are_expor
     for path in ["/1", "/2"] {
         let (request, children) = wait_for_trace(&collector, path).await;
         assert_eq!((request.name.as_str(), request.kind()), ("GET", SpanKind::Server));
-        assert!(request.parent_span_id.is_empty(), "it begins here");
+        assert!(request.parent_span_id.is_empty(), "the proxy starts the trace");
         assert_eq!(attribute(&request.attributes, "http.response.status_code").as_deref(), Some("200"));
         assert_eq!(attribute(&request.attributes, "flotilla.app").as_deref(), Some("web"));
         let sent = format!("00-{}-{}-01", hex(&request.trace_id), hex(&request.span_id));
-        assert_eq!(target.traceparent(path), Some(sent), "the target goes on with the trace");
+        assert_eq!(target.traceparent(path), Some(sent), "the trace context is propagated to the target");
         let of_kind = |kind| children.iter().filter(move |span| span.kind() == kind).collect::<Vec<_>>();
         let (picks, attempts) = (of_kind(SpanKind::Internal), of_kind(SpanKind::Client));
         assert_eq!(picks.len(), attempts.len(), "{children:#?}");
@@ -158,7 +158,7 @@ async fn a_trace_has_spans_for_endpoint_picks_and_attempts_and_metrics_are_expor
         assert_eq!(attribute(&last.attributes, "flotilla.result").as_deref(), Some("served"));
         assert_eq!(attribute(&last.attributes, "server.port"), Some(target.address.port().to_string()));
     }
-    let failed = eventually("a request is first sent where nobody is", SOON, async || {
+    let failed = eventually("a first attempt goes to the closed port", SOON, async || {
         assert_eq!(get(address, "/more").await?.0, 200);
         let is_match =
             |span: &Span| attribute(&span.attributes, "flotilla.result").as_deref() == Some("failed");
@@ -171,7 +171,7 @@ async fn a_trace_has_spans_for_endpoint_picks_and_attempts_and_metrics_are_expor
     let next = next.filter_map(|span| attribute(&span.attributes, "http.request.resend_count"));
     assert_eq!(next.collect::<Vec<_>>(), ["1"]);
 
-    // The sender of a trace has decided whether it is recorded.
+    // The sampled flag of an incoming `traceparent` decides whether the trace is recorded.
     let [sampled, unsampled] = ["01", "00"].map(|flags| format!("00-{TRACE}-00f067aa0ba902b7-{flags}"));
     send_traced(address, "/not", &unsampled).await;
     send_traced(address, "/sampled", &sampled).await;
@@ -181,12 +181,12 @@ async fn a_trace_has_spans_for_endpoint_picks_and_attempts_and_metrics_are_expor
         (TRACE.to_owned(), "00f067aa0ba902b7".to_owned())
     );
     assert_eq!(target.traceparent("/sampled"), Some(format!("00-{TRACE}-{}-01", hex(&request.span_id))));
-    assert_eq!(target.traceparent("/not"), Some(unsampled), "it goes on unchanged");
+    assert_eq!(target.traceparent("/not"), Some(unsampled), "the header is forwarded unchanged");
     let paths = collector.spans();
     assert!(paths.iter().all(|span| attribute(&span.attributes, "url.path").as_deref() != Some("/not")));
 
-    eventually("the metrics come as well", SOON, async || {
-        collector.metric("flotilla_http_requests_total").filter(|count| *count > 4).ok_or("not all")
+    eventually("metrics are exported too", SOON, async || {
+        collector.metric("flotilla_http_requests_total").filter(|count| *count > 4).ok_or("too few requests")
     })
     .await;
     assert_eq!(collector.authorization().as_deref(), Some("Bearer x"));
@@ -207,7 +207,7 @@ async fn traces_are_exported_over_https() {
     assert_eq!(get(fleet.node(0).port(8080), "/api/1").await.unwrap().0, 200);
     let (request, children) = wait_for_trace(&collector, "/api/1").await;
     assert_eq!((request.name.as_str(), children.len()), ("GET api", 2));
-    eventually("the metrics come as well", SOON, async || {
+    eventually("metrics are exported too", SOON, async || {
         collector.metric("flotilla_http_requests_total").filter(|count| *count == 1).ok_or("none")
     })
     .await;
@@ -215,7 +215,7 @@ async fn traces_are_exported_over_https() {
 
 #[tokio::test]
 async fn an_unreachable_or_unresponsive_collector_loses_traces_but_delays_no_request() {
-    // Connections are accepted by the kernel, and nobody ever says a word there.
+    // The kernel accepts connections to this listener, but nothing ever responds.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let absent = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     for endpoint in [silent.local_addr().unwrap(), absent] {
@@ -231,7 +231,7 @@ async fn an_unreachable_or_unresponsive_collector_loses_traces_but_delays_no_req
             assert_eq!(get(node.port(8080), &format!("/{number}")).await.unwrap().0, 200);
         }
         if endpoint == absent {
-            eventually("the losses are counted, and told once", SOON, async || {
+            eventually("the dropped traces are counted", SOON, async || {
                 let (_, metrics) = get(node.admin_address(), "/metrics").await?;
                 let lost = metrics
                     .lines()
@@ -240,7 +240,7 @@ async fn an_unreachable_or_unresponsive_collector_loses_traces_but_delays_no_req
             })
             .await;
             assert_eq!(
-                node.log().matches("the receiver of OTLP does not take them").count(),
+                node.log().matches("failed to export to the OTLP collector").count(),
                 1,
                 "{}",
                 node.log()
@@ -263,7 +263,7 @@ async fn without_a_configured_ca_the_system_roots_are_used() {
     let mut fleet = TestFleet::empty(PROGRAM);
     fleet.add(NodeSettings { extra_config, environment, ..NodeSettings::default() }).await;
     fleet.init(0).await;
-    eventually("metrics come", SOON, async || {
+    eventually("metrics are exported", SOON, async || {
         collector.metric("flotilla_raft_leader_changes_total").ok_or("none")
     })
     .await;

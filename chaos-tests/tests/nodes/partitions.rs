@@ -1,5 +1,5 @@
-//! The leader of three machines meets one fault after the other, with the timings of production. Writes and requests are
-//! counted; times are printed and not judged.
+//! Injects one fault after another into the leader of three nodes, with production timeouts. Lost writes and failed
+//! requests fail the test; durations are only printed.
 
 use std::{
     cell::{Cell, RefCell},
@@ -24,25 +24,25 @@ use crate::{
 
 /// Writes that must be acknowledged before, during and after each fault.
 const WRITES: usize = 10;
-/// Requests below which a run says nothing.
+/// The minimum number of requests for a meaningful run.
 const REQUESTS_MIN: u64 = 300;
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     Stopped,
     Killed,
-    /// The process stands still, and its kernel goes on acknowledging.
+    /// The process is paused, while its kernel still acknowledges TCP segments.
     Frozen,
     /// No packet passes between the leader and the other nodes. Clients reach all of them.
     Partitioned,
-    /// The leader hears the others, and they do not hear it.
+    /// An asymmetric partition: the leader receives packets from its peers, but its own packets to them are dropped.
     OutboundDropped,
-    /// A fifth of the packets between the leader and the others is lost, both ways.
+    /// A fifth of the packets between the leader and its peers are lost, in both directions.
     Lossy,
 }
 
 impl Fault {
-    /// The percentage of packets that is dropped on their way in and out; `None`: the network is well.
+    /// The percentages of inbound and outbound packets to drop, or `None` if the network is healthy.
     fn drop_percentages(self) -> Option<[u8; 2]> {
         match self {
             Self::Stopped | Self::Killed | Self::Frozen => None,
@@ -92,11 +92,11 @@ pub(crate) fn nft(node: usize, rules: &str) {
     assert!(Command::new("ip").args(["netns", "exec", &machine, "nft", rules]).status().unwrap().success());
 }
 
-/// The writes around one fault. Each adds an app with a name of its own.
+/// The writes before, during and after one fault. Each write adds an app with a unique name.
 #[derive(Default)]
 struct Writes {
     acknowledged: RefCell<Vec<(String, Instant)>>,
-    /// Writes whose command has failed, so that they may or may not have happened.
+    /// The number of writes whose command failed, so that they may or may not have been committed.
     unknown: Cell<usize>,
     is_stopped: Cell<bool>,
 }
@@ -175,7 +175,7 @@ async fn run_with_fault(fleet: &mut TestFleet, fault: Fault) {
         fault.heal(fleet, leader).await;
         wait_until_healthy(fleet).await;
         writes.wait_for_progress().await;
-        eventually("there was enough traffic", SOON, async || {
+        eventually("enough requests have finished", SOON, async || {
             (load.finished() >= REQUESTS_MIN).then_some(()).ok_or(load.finished())
         })
         .await;
@@ -188,7 +188,7 @@ async fn run_with_fault(fleet: &mut TestFleet, fault: Fault) {
         acknowledged.iter().filter(|(name, _)| !listed.contains(&format!("\"{name}\""))).collect();
     let longest = acknowledged.windows(2).map(|pair| pair[1].1 - pair[0].1).max().unwrap();
     eprintln!(
-        "{fault:?}: {} writes acknowledged, {} lost, {} unknown, none for {longest:.1?}; {} requests, {} failed",
+        "{fault:?}: {} writes acknowledged, {} lost, {} unknown, longest gap {longest:.1?}; {} requests, {} failed",
         acknowledged.len(),
         lost.len(),
         writes.unknown.get(),
@@ -199,7 +199,7 @@ async fn run_with_fault(fleet: &mut TestFleet, fault: Fault) {
     requests.assert_clean();
 }
 
-/// Waits until all nodes say that three voters follow one leader, and returns its index.
+/// Waits until all nodes report three live voters and the same leader, and returns the leader's index.
 async fn wait_until_healthy(fleet: &TestFleet) -> usize {
     eventually("the fleet is healthy", 2 * SOON, async || {
         let mut leaders = Vec::new();

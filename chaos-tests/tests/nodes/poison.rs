@@ -1,4 +1,4 @@
-//! Generations that take down whoever touches them: one node, once.
+//! A generation that crashes or stalls the node that activates it takes down only one node, once.
 
 use std::time::Duration;
 
@@ -15,18 +15,18 @@ use tokio::time::Instant;
 
 use crate::PROGRAM;
 
-/// When the node that died is started again.
+/// When the simulated supervisor restarts the crashed node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Supervisor {
     Prompt,
-    /// After several times the bake.
+    /// After several times the bake duration.
     Slow,
-    /// Not before the rollout has gone back.
+    /// Only after the rollout has been rolled back.
     Absent,
 }
 
-/// Applies a generation that has `fault`, restarts the node that dies of it as its supervisor would, and
-/// checks that nobody else is harmed.
+/// Applies a generation that has `fault`, restarts the crashed node as `supervisor` would, and checks that no other
+/// node is affected.
 async fn check_only_one_node_crashes(fault: &str, bake_seconds: u64, supervisor: Supervisor) {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let (good, bad) = (origin::Echo::start("good"), origin::Echo::start("bad"));
@@ -37,15 +37,15 @@ async fn check_only_one_node_crashes(fault: &str, bake_seconds: u64, supervisor:
     let file = fleet.file("poison.toml", &poison);
     fleet.cli(["app", "apply", "-f", &file, "--wait=committed"]).await.assert_exit(0);
 
-    let victim = eventually("one node dies of it", SOON, async || {
-        (0..3).find(|&node| fleet.node_mut(node).has_exited()).ok_or("all live")
+    let victim = eventually("one node crashes", SOON, async || {
+        (0..3).find(|&node| fleet.node_mut(node).has_exited()).ok_or("all nodes are running")
     })
     .await;
     let others: Vec<_> = (0..3).filter(|&node| node != victim).collect();
     let load = Load::tcp(others.iter().map(|&node| fleet.node(node).port(9000))).per_second(100).start();
     let name = fleet.node(victim).name().to_owned();
     let wait_for_rollback = async |fleet: &TestFleet| {
-        eventually("the rollout goes back", SOON * 2, async || {
+        eventually("the rollout is rolled back", SOON * 2, async || {
             let output = fleet.cli(["rollout", "status", "web", "-o", "json"]).await;
             if output.stdout.contains("\"rolled back\"") { Ok(output) } else { Err(output) }
         })
@@ -58,7 +58,7 @@ async fn check_only_one_node_crashes(fault: &str, bake_seconds: u64, supervisor:
     }
     fleet.node_mut(victim).start().await;
     let address = fleet.node(victim).port(9000);
-    eventually("it serves what it survived", SOON, async || match whoami(address).await {
+    eventually("the node serves the last good generation", SOON, async || match whoami(address).await {
         Ok(name) if name == "good" => Ok(()),
         Ok(name) => Err(name),
         Err(err) => Err(err.to_string()),
@@ -66,7 +66,7 @@ async fn check_only_one_node_crashes(fault: &str, bake_seconds: u64, supervisor:
     .await;
     let reason = match supervisor {
         Supervisor::Prompt | Supervisor::Slow => "crash: the node went down once",
-        Supervisor::Absent => "went down while it took the generation, and is not back after 10s",
+        Supervisor::Absent => "went down while shifting traffic and did not recover within 10s",
     };
     let output = wait_for_rollback(&fleet).await;
     assert!(output.stdout.contains(&format!("node {name}: {reason}")), "{output}");
@@ -75,17 +75,17 @@ async fn check_only_one_node_crashes(fault: &str, bake_seconds: u64, supervisor:
         assert!(!fleet.node_mut(node).has_exited(), "node {node} died, too");
         assert_eq!(whoami(fleet.node(node).port(9000)).await.unwrap(), "good");
     }
-    // What is good is taken as if nothing had been.
+    // A good generation still rolls out normally.
     let next = origin::Echo::start("next");
     fleet.apply(&spec::app("web", "9000", &[next.address()], "")).await.assert_exit(0);
     assert_eq!(whoami(address).await.unwrap(), "next");
 }
 
-/// For so long no other node takes what `victim` died of.
+/// Checks that for `time` no other node activates the generation that crashed `victim`, and that the status explains why.
 async fn assert_rollout_waits(fleet: &TestFleet, victim: &str, time: Duration) {
     let until = Instant::now() + time;
     while Instant::now() < until {
-        // Between two leaders there is nobody to ask.
+        // The command may fail during an election.
         let status = fleet.cli(["rollout", "status", "web", "-o", "json"]).await;
         if status.code == Some(0) {
             let rollout = status.json();
@@ -93,13 +93,13 @@ async fn assert_rollout_waits(fleet: &TestFleet, victim: &str, time: Duration) {
             let has_activated = |step: &&serde_json::Value| {
                 ["shifting", "monitoring", "done"].contains(&step["step"].as_str().unwrap())
             };
-            // The victim may have led, and a follower may not know yet that it took its turn.
+            // The victim may have been the leader, so a follower may not know yet that it activated the generation.
             let others = steps.iter().filter(has_activated).any(|step| step["node"] != victim);
             assert!(!others, "{status}");
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    let reason = format!("node {victim}: went down while it took generation");
+    let reason = format!("node {victim}: went down while shifting to generation");
     eventually("the wait is explained", SOON, async || {
         let status = fleet.cli(["rollout", "status", "web", "-o", "json"]).await;
         if status.stdout.contains(&reason) { Ok(()) } else { Err(status) }
@@ -134,7 +134,7 @@ async fn a_generation_whose_compilation_panics_or_times_out_is_rejected_with_the
     let good = origin::Echo::start("good");
     fleet.apply(&spec::app("web", "9000", &[good.address()], "")).await.assert_exit(0);
     for (fault, reason) in
-        [("panic", "compiling it panicked: asked to"), ("slow", "compiling it took longer than 5s")]
+        [("panic", "compilation panicked: asked to"), ("slow", "compilation timed out after 5s")]
     {
         let labels = format!("labels = {{ fault = \"{fault}\" }}");
         let refused = fleet.apply(&spec::app("web", "9000", &[good.address()], &labels)).await.assert_exit(1);

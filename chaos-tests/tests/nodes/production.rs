@@ -3,8 +3,8 @@
 //! | variable | effect |
 //! |---|---|
 //! | `STEPS=kill,restore` | runs only these steps |
-//! | `MINUTES=30` | the long form: steps in random order, on random nodes, for this long |
-//! | `SEED=7` | the order of the long form; printed at its start |
+//! | `MINUTES=30` | the long form, a soak test: steps in random order, on random nodes, for this long |
+//! | `SEED=7` | the random seed of the long form; printed at its start |
 //! | `FLOTILLA_RELEASED=PATH` | the fleet starts on this binary of version 0.2, and is upgraded first |
 
 mod balancer;

@@ -1,5 +1,5 @@
-//! From "committed" to "serves on every node", by asking the data plane itself; and the same change on
-//! a proxy that is told by file.
+//! Measures the time from commit until a change is served on every node, by polling the data plane. For comparison,
+//! measures the same change on proxies that are configured through files.
 
 use std::{
     fs,
@@ -15,13 +15,13 @@ use tokio::time::Instant;
 
 use crate::PROGRAM;
 
-/// Apps of one log entry.
+/// Apps per Raft log entry.
 const APPS_PER_ENTRY: usize = 250;
-/// Ports of the apps that are only there.
+/// The first port of the idle background apps.
 const FIRST_PORT: usize = 10_000;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Sorted when they are shown.
+/// Latency samples, sorted when they are printed.
 struct Latencies(Vec<Duration>);
 
 impl Latencies {
@@ -39,14 +39,14 @@ impl Latencies {
     }
 }
 
-/// When `address` first answers with `name`.
+/// Returns the time at which `address` first responds with `name`.
 async fn wait_until_served(address: SocketAddr, name: String) -> Instant {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         if whoami(address).await.is_ok_and(|response| response == name) {
             return Instant::now();
         }
-        assert!(Instant::now() < deadline, "{name} does not answer at {address}");
+        assert!(Instant::now() < deadline, "{name} is not served at {address}");
         tokio::time::sleep(Duration::from_micros(500)).await;
     }
 }
@@ -104,7 +104,7 @@ async fn from_committed_to_serving_on_three_nodes() {
             let served = futures_util::future::join_all(nodes).await;
             times.0.push(served.iter().max().unwrap().saturating_duration_since(committed));
             first.0.push(served.iter().min().unwrap().saturating_duration_since(committed));
-            // A change of an unfinished rollout would supersede it.
+            // The next change would supersede an unfinished rollout.
             eventually("the rollout completes", TIMEOUT, async || {
                 let mut client = fleet.node(leader).client().await.map_err(|err| err.to_string())?;
                 let apps =
@@ -152,17 +152,17 @@ async fn wait_for_rollouts(fleet: &TestFleet, leader: usize, timeout: Duration) 
         let mut client = fleet.node(leader).client().await.map_err(|err| err.to_string())?;
         let apps = client.list_apps(ListAppsRequest {}).await.map_err(|err| err.to_string())?;
         let pending = apps.into_inner().apps.iter().filter(|app| app.serving != app.wanted).count();
-        if pending == 0 { Ok(()) } else { Err(format!("{pending} apps are on their way")) }
+        if pending == 0 { Ok(()) } else { Err(format!("{pending} apps are still rolling out")) }
     })
     .await;
 }
 
-/// A proxy that runs, and how it is told its one target.
+/// A running third-party proxy with a single target that can be changed.
 struct ExternalProxy {
     child: Child,
     listen: SocketAddr,
     set_target: Box<dyn Fn(SocketAddr)>,
-    /// Whether it has come to rest after its start or a change, and may be told of the next one.
+    /// Whether the proxy has finished starting or reloading, and can accept the next change.
     is_ready_for_reload: Box<dyn Fn() -> bool>,
     _files: tempfile::TempDir,
 }
@@ -180,8 +180,8 @@ async fn measure_file_reload(what: &str, start: fn(SocketAddr) -> Option<Externa
     wait_until_served(proxy.listen, "even".to_owned()).await;
     let mut times = Latencies(Vec::new());
     for change in 1..=40 {
-        eventually("it rests", TIMEOUT, async || {
-            if (proxy.is_ready_for_reload)() { Ok(()) } else { Err("it does not") }
+        eventually("ready to reload", TIMEOUT, async || {
+            if (proxy.is_ready_for_reload)() { Ok(()) } else { Err("not ready") }
         })
         .await;
         let changed_at = Instant::now();
@@ -196,7 +196,7 @@ fn free_address() -> SocketAddr {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
 }
 
-/// Readers see the old file or the new one.
+/// Replaces a file so that readers see either the old or the new content.
 fn write_atomically(path: &Path, text: &str) {
     let temp = path.with_extension("new");
     fs::write(&temp, text).unwrap();
@@ -226,8 +226,8 @@ fn haproxy(target: SocketAddr) -> Option<ExternalProxy> {
         write_atomically(&path, &text(target));
         nix::sys::signal::kill(master, nix::sys::signal::Signal::SIGUSR2).unwrap();
     });
-    // A reload that is asked for while the worker before is still there may be lost. One that is asked for
-    // before the master has begun to wait is: it starts anew after its worker, and ignores the signal meanwhile.
+    // A reload may be lost if it is requested while the previous worker is still running. It is always lost before the
+    // master starts to wait: the master re-executes itself after starting its worker, and ignores the signal meanwhile.
     let children = format!("/proc/{master}/task/{master}/children");
     let has_one =
         move || fs::read_to_string(&children).is_ok_and(|text| text.split_whitespace().count() == 1);
@@ -235,7 +235,7 @@ fn haproxy(target: SocketAddr) -> Option<ExternalProxy> {
     Some(ExternalProxy { child, listen, set_target, is_ready_for_reload: Box::new(rests), _files: files })
 }
 
-/// Whether the process has a handler for the signal, and does not hold it back.
+/// Whether the process has a handler for the signal and does not block it.
 fn handles_signal(process: nix::unistd::Pid, signal: nix::sys::signal::Signal) -> bool {
     let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
     // `SigCgt: 0000000100716a03`, a bit for each signal from 1 on: proc(5).
@@ -249,7 +249,7 @@ fn handles_signal(process: nix::unistd::Pid, signal: nix::sys::signal::Signal) -
 
 fn envoy(target: SocketAddr) -> Option<ExternalProxy> {
     let found = peers::program("envoy")?;
-    // The wheel puts a script there, and the program beside its package.
+    // The Python wheel installs a wrapper script on the `PATH`; the real binary is in the package directory.
     let query = Command::new("python3").args(["-c", "import envoy; print(envoy.__path__[0])"]).output();
     let package = query.ok().map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned());
     let bundled = package.map(|path| PathBuf::from(path).join("_bin/envoy")).filter(|path| path.is_file());

@@ -19,7 +19,7 @@ use flotilla_chaos_tests::{
 
 use crate::PROGRAM;
 
-/// The machines of the runbook, which are all this one.
+/// Assigns the addresses of the runbook's hosts to the loopback interface.
 const NETWORK: &str = "
     ip link set lo up
     for address in 10.0.0.11 10.0.0.12 10.0.0.13; do ip address add $address/32 dev lo; done
@@ -88,20 +88,22 @@ impl Runbook {
             .unwrap();
         let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
         eprintln!("{text}");
-        assert!(output.status.success(), "`{command}` ended with {}: {text}", output.status);
+        assert!(output.status.success(), "`{command}` failed with {}: {text}", output.status);
     }
 }
 
-/// `10.0.0.12 systemctl start flotilla`
+/// Emulates the arguments of an `ssh` command, such as `10.0.0.12 systemctl start flotilla`.
 async fn run_ssh_command(fleet: &mut TestFleet, command: &str) {
     let words: Vec<&str> = command.split('#').next().unwrap().split_whitespace().collect();
-    let [address, "systemctl", subcommand, "flotilla"] = words[..] else { panic!("what is `{command}`?") };
+    let [address, "systemctl", subcommand, "flotilla"] = words[..] else {
+        panic!("unsupported: `{command}`")
+    };
     let address: Ipv4Addr = address.parse().unwrap();
     let node = (0..3).find(|&node| fleet.node(node).cluster_address().ip() == address).unwrap();
     match subcommand {
         "start" => fleet.node_mut(node).start().await,
         "stop" => assert!(fleet.node_mut(node).stop().await.success()),
-        _ => panic!("what is `{command}`?"),
+        _ => panic!("unsupported: `{command}`"),
     }
 }
 
@@ -120,7 +122,7 @@ async fn start_fleet() -> TestFleet {
     fleet
 }
 
-/// Waits until the origin `name` answers on this port of every node.
+/// Waits until the origin `name` responds on this port of every node.
 pub(crate) async fn wait_until_served(fleet: &TestFleet, port: u16, name: &str) {
     for address in fleet.port(port) {
         eventually(&format!("{address} is served by {name}"), SOON, async || match whoami(address).await {
@@ -148,7 +150,7 @@ async fn the_runbook_recovers_from_each_kind_of_loss() {
     wait_until_served(&fleet, 9000, "web").await;
     runbook.run_section("backup.md", "Make a backup", &mut fleet).await;
 
-    // Somebody has had a bad day.
+    // An operator applies a wrong spec and deletes an app by mistake.
     fleet.apply(&app("web", "9000", &wrong)).await.assert_exit(0);
     fleet.cli(["app", "delete", "mail", "--yes"]).await.assert_exit(0);
     let load = Load::tcp(fleet.port(9000)).per_second(100).start();
@@ -159,12 +161,12 @@ async fn the_runbook_recovers_from_each_kind_of_loss() {
     wait_until_served(&fleet, 9000, "web").await;
     wait_until_served(&fleet, 9001, "mail").await;
 
-    // Two machines burn. One of the disks is found again.
+    // Two hosts are lost. The disk of one of them is recovered later.
     fleet.node_mut(0).kill();
     fleet.node_mut(0).wipe();
     fleet.node_mut(1).kill();
     let load = Load::tcp([fleet.node(2).port(9000)]).per_second(100).start();
-    eventually("nobody leads", SOON, async || {
+    eventually("there is no leader", SOON, async || {
         let status = fleet.node(2).status().await.map_err(|err| err.to_string())?;
         if status.leader == 0 { Ok(()) } else { Err(status.leader_name) }
     })
@@ -174,7 +176,7 @@ async fn the_runbook_recovers_from_each_kind_of_loss() {
     fleet.wait_until_settled().await;
     let lost = fs::read_dir(fleet.node(1).data_dir()).unwrap();
     let lost = lost.filter(|entry| entry.as_ref().unwrap().file_name() == "lost-1").count();
-    assert_eq!(lost, 1, "the disk that was found again has joined as a new one");
+    assert_eq!(lost, 1, "the node with the recovered disk has joined as a new member");
     wait_until_served(&fleet, 9000, "web").await;
     fleet.apply(&app("web", "9000", &wrong)).await.assert_exit(0);
     wait_until_served(&fleet, 9000, "wrong").await;
@@ -187,7 +189,7 @@ async fn the_runbook_recovers_from_each_kind_of_loss() {
     fleet.wait_until_settled().await;
     wait_until_served(&fleet, 9000, "web").await;
     wait_until_served(&fleet, 9001, "mail").await;
-    // With its versions: what was wrong before it was right can be gone back to.
+    // The version history is restored too, so a rollback to the first version works.
     fleet.cli(["app", "rollback", "web", "--to", "1"]).await.assert_exit(0);
     wait_until_served(&fleet, 9000, "wrong").await;
 }
@@ -197,14 +199,14 @@ async fn with_two_of_five_nodes_left_one_recovers_the_cluster_and_the_other_rejo
     let mut fleet = TestFleet::start(PROGRAM, 5).await;
     let [old, new] = ["old", "new"].map(origin::Echo::start);
     fleet.apply(&spec::app("web", "9000", &[old.address()], "")).await.assert_exit(0);
-    // The one that led has the most to let go of.
+    // Keep the former leader, which has the most state to discard.
     let leader = fleet.leader().await;
     let survivors = [leader, (leader + 1) % 5];
     for node in (0..5).filter(|node| !survivors.contains(node)) {
         fleet.node_mut(node).kill();
     }
     let load = Load::tcp(fleet.port(9000)).per_second(50).start();
-    eventually("the one that knows most may do it", SOON, async || {
+    eventually("the node with the newest log recovers the cluster", SOON, async || {
         let mut errors = Vec::new();
         for node in survivors {
             let output = fleet.cli_at(node, ["cluster", "recover", "--yes"]).await;
@@ -220,7 +222,7 @@ async fn with_two_of_five_nodes_left_one_recovers_the_cluster_and_the_other_rejo
     fleet.apply(&spec::app("web", "9000", &[new.address()], "")).await.assert_exit(0);
     wait_until_served(&fleet, 9000, "new").await;
     load.stop().await.assert_clean();
-    // A majority that is there is nothing to recover.
+    // Recovery is rejected while the cluster has a quorum.
     fleet.cli_at(survivors[0], ["cluster", "recover", "--yes"]).await.assert_exit(1).assert_contains("E0521");
 }
 
@@ -232,7 +234,7 @@ async fn apply_with_prune_deletes_apps_that_are_not_in_the_directory() {
     for (name, port) in [("web", "9000"), ("mail", "9001"), ("old", "9002")] {
         fleet.apply(&app(name, port)).await.assert_exit(0);
     }
-    // What there is, in each form, is what apply takes, and changes nothing.
+    // In every format, `apply` accepts the output of `get --all` and changes nothing.
     for format in ["toml", "yaml", "json"] {
         let all = fleet.cli(["app", "get", "--all", "-o", format]).await.assert_exit(0);
         let file = fleet.file(&format!("all.{format}"), &all.stdout);
@@ -255,7 +257,7 @@ async fn apply_with_prune_deletes_apps_that_are_not_in_the_directory() {
         apps.map(|app| app["name"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
     };
     fs::create_dir(&folder).unwrap();
-    apply(&["--yes"]).await.assert_exit(2).assert_contains("there is no *.toml");
+    apply(&["--yes"]).await.assert_exit(2).assert_contains("no *.toml, *.yaml, *.yml or *.json files found");
     fs::write(folder.join("web.toml"), app("web", "9000")).unwrap();
     fs::write(folder.join("mail.toml"), "[[app]\n").unwrap();
     apply(&["--yes"]).await.assert_exit(2);
@@ -263,7 +265,7 @@ async fn apply_with_prune_deletes_apps_that_are_not_in_the_directory() {
 
     fs::write(folder.join("mail.toml"), app("mail", "9001")).unwrap();
     apply(&["--dry-run"]).await.assert_exit(0).assert_contains("- old   deleted   version 1");
-    apply(&[]).await.assert_exit(2).assert_contains("nobody can be asked");
+    apply(&[]).await.assert_exit(2).assert_contains("stdin is not a terminal");
     assert_eq!(names().await, ["mail", "old", "web"]);
     apply(&["--yes"]).await.assert_exit(0);
     assert_eq!(names().await, ["mail", "web"]);
@@ -282,9 +284,9 @@ async fn a_backup_can_be_piped_and_an_invalid_one_changes_nothing() {
     altered[file.len() / 2] ^= 1;
     for (name, bytes, reason) in [
         ("empty", &[][..], "is empty"),
-        ("cut", &file[..file.len() - 1], "is cut off"),
+        ("cut", &file[..file.len() - 1], "is truncated"),
         ("altered", &altered, "was altered or damaged"),
-        ("spec", b"[[app]]", "is no backup"),
+        ("spec", b"[[app]]", "is not a backup file"),
         ("newer", &[b"flotback\x09", &file[9..]].concat(), "was written by a newer version"),
     ] {
         fs::write(path(name), bytes).unwrap();
@@ -300,7 +302,7 @@ async fn a_backup_can_be_piped_and_an_invalid_one_changes_nothing() {
         .cli(["cluster", "restore", &good, "--yes"])
         .await
         .assert_exit(0)
-        .assert_contains("has all of it already");
+        .assert_contains("already matches the backup");
     fleet.cli(["cluster", "restore", &path("none"), "--yes"]).await.assert_exit(2);
 
     let address = fleet.node(0).cluster_address().to_string();
@@ -310,7 +312,7 @@ async fn a_backup_can_be_piped_and_an_invalid_one_changes_nothing() {
     assert_eq!((&piped["clusterName"], &piped["apps"][0]["name"]), (&"test".into(), &"web".into()));
 }
 
-/// The whole fleet loses its power while it takes a new version.
+/// The whole fleet loses power while it activates a new version.
 #[tokio::test]
 async fn a_power_failure_does_not_roll_back_the_generation_being_activated() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
@@ -323,7 +325,7 @@ async fn a_power_failure_does_not_roll_back_the_generation_being_activated() {
     let file = fleet.file("next.toml", &next);
     fleet.cli(["app", "apply", "-f", &file, "--no-wait"]).await.assert_exit(0);
     let journal = |fleet: &TestFleet, node: usize| fleet.node(node).data_dir().join("trials");
-    eventually("a node takes it", SOON, async || {
+    eventually("a node activates the new version", SOON, async || {
         let entries =
             (0..3).map(|node| fs::read_to_string(journal(&fleet, node)).unwrap()).collect::<String>();
         if entries.contains("activating") { Ok(()) } else { Err(entries) }
@@ -331,7 +333,7 @@ async fn a_power_failure_does_not_roll_back_the_generation_being_activated() {
     .await;
     for node in 0..3 {
         fleet.node_mut(node).kill();
-        // The kernel has started anew since.
+        // Simulate a reboot by changing the boot id in the crash journal.
         let entries = fs::read_to_string(journal(&fleet, node)).unwrap();
         let boot = entries.lines().find(|line| line.starts_with("boot ")).unwrap();
         fs::write(journal(&fleet, node), entries.replace(boot, "boot before-the-power-went")).unwrap();

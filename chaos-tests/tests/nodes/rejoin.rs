@@ -1,4 +1,4 @@
-//! Nodes that come back after a while, and what they or the others have forgotten meanwhile.
+//! Nodes that restart and rejoin after their own state or that of the cluster has changed.
 
 use std::{fs, path::Path};
 
@@ -28,7 +28,7 @@ fn copy_dir(from: &Path, to: &Path) {
     }
 }
 
-/// How many apps each running node knows.
+/// Returns the number of apps that each node lists.
 async fn app_counts(fleet: &TestFleet) -> Vec<usize> {
     let mut counts = Vec::new();
     for index in 0..fleet.nodes().len() {
@@ -38,7 +38,7 @@ async fn app_counts(fleet: &TestFleet) -> Vec<usize> {
     counts
 }
 
-/// A backup is put back on the node that led, which is the worst one to forget something.
+/// The backup is restored on the former leader, which is the worst node to lose log entries on.
 #[tokio::test]
 async fn restoring_an_old_copy_of_a_data_directory_loses_no_acknowledged_write() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
@@ -63,11 +63,11 @@ async fn restoring_an_old_copy_of_a_data_directory_loses_no_acknowledged_write()
     fleet.node_mut(leader).start().await;
     fleet.wait_until_settled().await;
     assert_eq!(app_counts(&fleet).await, [5, 5, 5]);
-    eventually("it serves what it had forgotten", SOON, async || {
+    eventually("the node serves the apps that its backup lacked", SOON, async || {
         whoami(fleet.node(leader).port(9004)).await.map(drop)
     })
     .await;
-    // Writes go on, and no log has gone another way than the others.
+    // Writes still succeed, and no log has diverged.
     fleet.apply(&app(5)).await.assert_exit(0);
     assert_eq!(app_counts(&fleet).await, [6, 6, 6]);
 }
@@ -97,7 +97,7 @@ async fn a_node_with_a_duplicate_name_does_not_flood_the_raft_log() {
     let before = commit().await;
     tokio::time::sleep(std::time::Duration::from_secs(2)).await;
     let grown = commit().await - before;
-    assert!(grown < 10, "{grown} entries in two seconds in which nobody changed anything");
+    assert!(grown < 10, "{grown} log entries in two seconds without any change");
 }
 
 #[tokio::test]
@@ -113,7 +113,7 @@ async fn the_second_node_with_the_same_identity_exits() {
     let status = fleet.node_mut(second).start_and_fail().await;
     let log = fleet.node(second).log();
     assert_eq!(status.code(), Some(1), "{log}");
-    assert!(log.contains("another process runs as node"), "{log}");
+    assert!(log.contains("another process is already running as node"), "{log}");
     fleet.wait_until_settled().await;
 }
 
@@ -124,22 +124,22 @@ async fn a_leader_that_has_lost_its_quorum_reports_it() {
     for index in (0..3).filter(|&index| index != leader) {
         fleet.node_mut(index).kill();
     }
-    eventually("it says that there is no quorum", SOON, async || {
+    eventually("the node reports that there is no quorum", SOON, async || {
         let status = fleet.cli_at(leader, ["cluster", "status"]).await;
         (status.code == Some(4)).then_some(()).ok_or(status.stdout)
     })
     .await;
-    fleet.cli_at(leader, ["cluster", "status"]).await.assert_contains("not led for");
+    fleet.cli_at(leader, ["cluster", "status"]).await.assert_contains("no leader for");
     let page = async |path| get(fleet.node(leader).admin_address(), path).await.unwrap().1;
     let (ready, metrics) = (page("/readyz?verbose").await, page("/metrics").await);
-    assert!(ready.starts_with("ready\ncluster: not led for"), "{ready}");
+    assert!(ready.starts_with("ready\ncluster: no leader for"), "{ready}");
     for gauge in ["\nflotilla_raft_has_leader 0", "\nflotilla_raft_is_leader 0"] {
         assert!(metrics.contains(gauge), "{metrics}");
     }
-    assert!(fleet.node(leader).log().contains("this node is not led"));
+    assert!(fleet.node(leader).log().contains("this node has no leader"));
 
     fleet.node_mut((leader + 1) % 3).start().await;
-    eventually("it is led again", SOON, async || {
+    eventually("the node has a leader again", SOON, async || {
         let (_, ready) = get(fleet.node(leader).admin_address(), "/readyz?verbose").await?;
         ready.contains("cluster: led by n").then_some(()).ok_or(ready)
     })

@@ -1,5 +1,5 @@
-//! What was released stays: the data that older versions have stored, and everything that programs and people outside
-//! can hold on to.
+//! Backward compatibility with released versions: the data that they have stored, and every interface that users and
+//! external programs depend on.
 
 mod data;
 mod log;
@@ -8,7 +8,7 @@ mod public_interface;
 mod upgrade;
 mod wire;
 
-/// A file of `testdata/released`.
+/// Returns the path of a file in `testdata/released`.
 fn fixture_path(name: &str) -> std::path::PathBuf {
     std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/released").join(name)
 }

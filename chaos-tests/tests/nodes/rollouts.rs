@@ -1,4 +1,4 @@
-//! Rollouts combined with other operations: nodes that come and go during a canary, rollbacks, and failed applies.
+//! Rollouts combined with other operations: nodes that join or drain during a canary, rollbacks, and failed applies.
 
 use std::net::SocketAddr;
 
@@ -60,7 +60,7 @@ async fn nodes_join_and_drain_during_a_canary_and_rollbacks_need_no_promotion() 
     fleet.join(joined, 0).await;
     wait_until_served(&fleet, &[joined], "blue").await;
     fleet.cli(["node", "drain", "n2", "--quiet-for", "100ms"]).await.assert_exit(0);
-    eventually("n2 has given the app back", SOON, async || {
+    eventually("n2 no longer serves the app", SOON, async || {
         let described = fleet.cli(["app", "describe", "web", "-o", "json"]).await.json();
         let serves = |node: &Value| node["node"] == "n2" && node["desired"] == "serve";
         if described["nodes"].as_array().unwrap().iter().any(serves) { Err(described) } else { Ok(()) }

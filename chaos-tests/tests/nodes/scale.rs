@@ -1,4 +1,4 @@
-//! Apps that scale by themselves, on real fleets under real load.
+//! Autoscaling of apps, on real fleets under real load.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -22,7 +22,7 @@ fn app(listen: &str, target: SocketAddr, autoscale: &str) -> String {
     spec::app("web", listen, &[target], &format!("[app.placement]\nautoscale = {{ {rules} }}"))
 }
 
-/// Where the app takes traffic, in the order of the nodes.
+/// Returns the indexes of the nodes that serve the app, in ascending order.
 async fn serving_nodes(fleet: &TestFleet) -> Result<Vec<usize>, String> {
     let output = fleet.cli(["app", "ports", "web", "-o", "json"]).await;
     if output.code != Some(0) {
@@ -37,17 +37,17 @@ async fn serving_nodes(fleet: &TestFleet) -> Result<Vec<usize>, String> {
 }
 
 async fn wait_for_replicas(fleet: &TestFleet, replicas: std::ops::RangeInclusive<usize>) -> Vec<usize> {
-    eventually(&format!("it serves on {replicas:?} nodes"), SOON * 2, async || {
+    eventually(&format!("the app is served on {replicas:?} nodes"), SOON * 2, async || {
         let nodes = serving_nodes(fleet).await?;
         if replicas.contains(&nodes.len()) { Ok(nodes) } else { Err(format!("{nodes:?}")) }
     })
     .await
 }
 
-/// Some leader has said this of its decisions.
+/// Whether any node has logged a scaling decision that contains `what`.
 fn logged_decision(fleet: &TestFleet, what: &str) -> bool {
     let has_logged = |node: &flotilla_chaos_tests::process::Node| {
-        node.log().lines().any(|line| line.contains("replicas") && line.contains(what))
+        node.log().lines().any(|line| line.contains("autoscaler decision") && line.contains(what))
     };
     fleet.nodes().iter().any(has_logged)
 }
@@ -62,7 +62,7 @@ async fn wait_for_metric(fleet: &TestFleet, line: &str) {
     .await;
 }
 
-/// Sessions that stay open.
+/// Opens `count` sessions and keeps them open.
 async fn open_sessions(address: SocketAddr, count: usize) -> Vec<TcpStream> {
     let mut sessions = Vec::new();
     for _ in 0..count {
@@ -83,17 +83,17 @@ async fn an_app_scales_up_with_connections_recommends_a_node_and_scales_down_whe
     let sessions = open_sessions(fleet.node(first).port(9000), 25).await;
     wait_for_replicas(&fleet, 2..=2).await;
     for address in fleet.port(9000) {
-        eventually("the second node answers, too", SOON, async || whoami(address).await.map(drop)).await;
+        eventually("the second node responds too", SOON, async || whoami(address).await.map(drop)).await;
     }
-    let shortage = "no node has room for 1 of 3 replicas: the fleet should grow";
-    eventually("it says that a node is missing", SOON, async || {
+    let shortage = "no capacity for 1 of 3 replicas: add nodes to the fleet";
+    eventually("the leader logs that a node is missing", SOON, async || {
         logged_decision(&fleet, shortage).then_some(()).ok_or("")
     })
     .await;
     wait_for_metric(&fleet, "flotilla_fleet_nodes_recommended 1").await;
     wait_for_metric(&fleet, "flotilla_app_replicas_wanted{app=\"web\"} 3").await;
-    assert!(logged_decision(&fleet, " connections, of which 10 are for one replica"));
-    eventually("both are events", SOON, async || {
+    assert!(logged_decision(&fleet, " connections, with a target of 10 per replica"));
+    eventually("both decisions are recorded as events", SOON, async || {
         let output = fleet.cli(["rollout", "events", "web"]).await;
         let has_event = |what: &str| output.stdout.contains(what);
         if has_event(shortage) && has_event("scales from ") { Ok(()) } else { Err(output) }
@@ -104,11 +104,11 @@ async fn an_app_scales_up_with_connections_recommends_a_node_and_scales_down_whe
     fleet.join(third, 0).await;
     wait_for_replicas(&fleet, 3..=3).await;
     wait_for_metric(&fleet, "flotilla_fleet_nodes_recommended 0").await;
-    assert!(logged_decision(&fleet, "there is room for all replicas again"));
+    assert!(logged_decision(&fleet, "there is capacity for all replicas again"));
 
     drop(sessions);
     let last = wait_for_replicas(&fleet, 1..=1).await[0];
-    assert!(logged_decision(&fleet, " to 1: "), "the reason is told");
+    assert!(logged_decision(&fleet, " to 1: "), "the reason is logged");
     wait_for_metric(&fleet, "flotilla_app_replicas_wanted{app=\"web\"} 1").await;
     assert_eq!(whoami(fleet.node(last).port(9000)).await.unwrap(), "echo");
 }
@@ -122,10 +122,10 @@ async fn an_app_scales_up_and_down_with_its_request_rate() {
     let first = wait_for_replicas(&fleet, 1..=1).await[0];
     let load = Load::http_keep_alive([fleet.node(first).port(8080)], "/").per_second(100).start();
     wait_for_replicas(&fleet, 3..=3).await;
-    assert!(logged_decision(&fleet, " requests per second, of which 20 are for one replica"));
+    assert!(logged_decision(&fleet, " requests per second, with a target of 20 per replica"));
     load.stop().await.assert_clean();
     wait_for_replicas(&fleet, 1..=1).await;
-    assert!(logged_decision(&fleet, " requests per second, of which 20 are for one replica at most"));
+    assert!(logged_decision(&fleet, " to 1: peak of "));
 }
 
 #[tokio::test]
@@ -139,14 +139,14 @@ async fn manual_scaling_overrides_autoscaling() {
     fleet.cli(["app", "scale", "web", "all"]).await.assert_exit(0);
     wait_for_replicas(&fleet, 3..=3).await;
     let scaled_at = tokio::time::Instant::now();
-    // Twice the cooldown: the rules would have it back by then.
+    // Twice the cooldown: autoscaling would have scaled the app down by then.
     while scaled_at.elapsed() < Duration::from_secs(4) {
         assert_eq!(wait_for_replicas(&fleet, 3..=3).await.len(), 3);
     }
     fleet.cli(["app", "scale", "web", "--auto"]).await.assert_exit(0);
     wait_for_replicas(&fleet, 1..=1).await;
-    // The ports of the others have not closed yet: they take the app again before they do.
-    fleet.cli(["app", "scale", "web", "9"]).await.assert_exit(0).assert_contains("there are only 3 for it");
+    // The other nodes have not closed their ports yet, and serve the app again before they do.
+    fleet.cli(["app", "scale", "web", "9"]).await.assert_exit(0).assert_contains("but only 3 are eligible");
     wait_for_replicas(&fleet, 3..=3).await;
     fleet.cli(["app", "list"]).await.assert_exit(0).assert_contains("scaled to 9");
     eventually("all nodes report that they serve it", SOON, async || {
@@ -166,10 +166,10 @@ async fn an_app_scales_up_with_the_cpu_usage_of_its_nodes() {
     let fleet = TestFleet::start(PROGRAM, 2).await;
     let origin = origin::Http::start("origin");
     fleet.apply(&app("\"http:8080\"", origin.address(), "target_cpu_percent = 1")).await.assert_exit(0);
-    // Raft alone may be enough on a small machine.
+    // Raft alone may exceed the CPU target on a small machine.
     let first = wait_for_replicas(&fleet, 1..=2).await[0];
     let load = Load::http([fleet.node(first).port(8080)], "/").start();
     wait_for_replicas(&fleet, 2..=2).await;
-    assert!(logged_decision(&fleet, " percent of a node's processors, of which 1 are for one replica"));
+    assert!(logged_decision(&fleet, " percent CPU, with a target of 1 per replica"));
     load.stop().await.assert_clean();
 }

@@ -1,4 +1,4 @@
-//! Who may speak to a closed cluster, with every node on a machine of its own: a network namespace.
+//! Authentication and authorization in a cluster with mTLS. Most tests put each node in its own network namespace.
 
 mod access;
 mod ca_rotation;

@@ -1,4 +1,4 @@
-//! How a node ends when it is asked to.
+//! Graceful shutdown of a node.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ async fn sigterm_and_sigint_stop_a_node_after_in_flight_requests_finish() {
         let request = async { get(address, "/slow?ms=1500").await };
         let stop = async {
             eventually("the request has arrived", SOON, async || {
-                (origin.requests() > before).then_some(()).ok_or("it has not")
+                (origin.requests() > before).then_some(()).ok_or("no request yet")
             })
             .await;
             node.signal(signal);
@@ -85,11 +85,11 @@ async fn a_session_that_stays_open_is_aborted_at_the_drain_deadline() {
     assert!(status.success(), "{status}");
     let took = started.elapsed();
     assert!(took >= Duration::from_secs(2) && took < Duration::from_secs(8), "{took:?}");
-    // Cut, not finished: whether that is an end or a reset depends on what is still in the buffers.
+    // The session was aborted. Whether the client reads EOF or a reset depends on what is still buffered.
     assert!(matches!(session.read(&mut [0; 1]).await, Ok(0) | Err(_)));
 }
 
-/// What is opened after the ports were closed would be waited for until the deadline.
+/// A port that is opened after shutdown has closed the others would keep the node running until the deadline.
 #[tokio::test]
 async fn a_node_without_sessions_exits_long_before_its_deadline_while_apps_change() {
     let mut fleet = TestFleet::empty(PROGRAM);

@@ -1,4 +1,4 @@
-//! What is large or lasts long gets from one member to another, and does not make either look dead.
+//! Large or long-running transfers between members complete, and do not make either member appear dead.
 
 use std::process::Command;
 
@@ -16,7 +16,7 @@ use crate::{
     machines::{TEST_HOST, add_node, setup_machines, start_nodes, wait_for_members, wait_for_members_at},
 };
 
-/// Limits what reaches a machine, from whomever.
+/// Limits the inbound bandwidth of a node's machine.
 fn throttle(node: usize, rate: &str) {
     let args = format!("qdisc replace dev port{} root tbf rate {rate} burst 16k latency 30ms", node + 1);
     assert!(Command::new("tc").args(args.split(' ')).status().unwrap().success());
@@ -25,7 +25,7 @@ fn throttle(node: usize, rate: &str) {
 async fn three_voters() -> TestFleet {
     let fleet = start_nodes(3).await;
     fleet.init(0).await;
-    eventually("all three vote", SOON, async || {
+    eventually("all three voters are live", SOON, async || {
         let output = fleet.cli(["cluster", "status", "-o", "json"]).await;
         if output.code == Some(0) && output.json()["votersLive"] == 3 { Ok(()) } else { Err(output) }
     })
@@ -46,7 +46,7 @@ async fn wait_until_serving(fleet: &TestFleet, node: usize) {
     eventually("the node serves the app", 2 * SOON, async || whoami(fleet.node(node).port(9000)).await).await;
 }
 
-/// An app of 900 kB.
+/// Returns an app spec of 900 kB.
 fn large_app(echo: &origin::Echo) -> String {
     spec::app("web", "9000", &[echo.address()], &format!("description = \"{}\"", "x".repeat(900_000)))
 }
@@ -79,7 +79,7 @@ async fn a_new_leader_behind_a_slow_link_receives_reports_on_thousands_of_target
     fleet.apply(&(0..30).map(app).collect::<String>()).await.assert_exit(0);
     (1..3).for_each(|node| throttle(node, "600kbit"));
     assert!(fleet.node_mut(0).stop().await.success());
-    // A rollout goes on only with reports that follow the first one.
+    // A rollout needs further reports after the large first one to make progress.
     let echo = origin::Echo::start_at("echo", (TEST_HOST, 0).into()).unwrap();
     fleet.apply(&spec::app("web", "9000", &[echo.address()], "")).await.assert_exit(0);
     wait_for_members_at(&fleet, 1, 2).await;
@@ -96,7 +96,7 @@ async fn a_large_snapshot_does_not_time_out_on_a_slow_link() {
     fleet.cli(["cluster", "init", "--open"]).await.assert_exit(0);
     let echo = origin::Echo::start_at("echo", (TEST_HOST, 0).into()).unwrap();
     fleet.apply(&large_app(&echo)).await.assert_exit(0);
-    // A snapshot replaces the log after 4,096 entries, and a change that is refused is one.
+    // The log is compacted into a snapshot after 4,096 entries, and a rejected change also adds an entry.
     let mut client = fleet.node(0).client().await.unwrap();
     for _ in 0..4_200 {
         let request = RemoveBalancerRequest { name: "none".to_owned(), ..RemoveBalancerRequest::default() };
@@ -116,7 +116,7 @@ async fn hundreds_of_watches_through_a_follower_block_neither_its_reports_nor_ot
     for _ in 0..200 {
         let mut client = fleet.node(follower).client().await.unwrap();
         let watch = client.watch_events(WatchEventsRequest { follow: true, ..WatchEventsRequest::default() });
-        watches.push(tokio::time::timeout(SOON, watch).await.expect("the watch begins").unwrap());
+        watches.push(tokio::time::timeout(SOON, watch).await.expect("the watch starts in time").unwrap());
     }
     let echo = origin::Echo::start("echo");
     let file = fleet.file("web.toml", &spec::app("web", "9000", &[echo.address()], ""));

@@ -1,4 +1,4 @@
-//! Where specs and targets come from: a folder that is followed, and containers.
+//! Sources of specs and targets: a synced directory, and containers.
 
 use std::{
     fs,
@@ -16,7 +16,7 @@ use flotilla_chaos_tests::{
 
 use crate::PROGRAM;
 
-/// A spec of an app that answers by itself.
+/// Returns the spec of an app that sends `text` as a direct response.
 fn app(name: &str, port: u16, text: &str) -> String {
     format!(
         "[[app]]\nname = \"{name}\"\nlisten = [\"http:{port}\"]\n\
@@ -24,9 +24,9 @@ fn app(name: &str, port: u16, text: &str) -> String {
     )
 }
 
-/// Waits until the app at `port` of every node says this.
+/// Waits until `port` responds with `text` on every node.
 async fn wait_for_body(fleet: &TestFleet, port: u16, text: &str) {
-    eventually(&format!("port {port} says {text:?}"), SOON, async || {
+    eventually(&format!("port {port} responds with {text:?}"), SOON, async || {
         for address in fleet.port(port) {
             let body = get(address, "/").await?.1;
             if body != text {
@@ -38,7 +38,7 @@ async fn wait_for_body(fleet: &TestFleet, port: u16, text: &str) {
     .await;
 }
 
-/// Waits until the fleet has let go of an app, whose last sessions may still have their time.
+/// Waits until an app is deleted or being deleted; its last sessions may still be draining.
 async fn wait_until_deleted(fleet: &TestFleet, app: &str) {
     eventually(&format!("{app} is deleted"), SOON, async || {
         let list = fleet.cli(["app", "list", "-o", "json"]).await.assert_exit(0).json();
@@ -49,7 +49,7 @@ async fn wait_until_deleted(fleet: &TestFleet, app: &str) {
 }
 
 async fn wait_for_event(fleet: &TestFleet, text: &str) {
-    eventually(&format!("an event says {text}"), SOON, async || {
+    eventually(&format!("an event contains {text}"), SOON, async || {
         let events = fleet.cli(["events"]).await.assert_exit(0).stdout;
         if events.contains(text) { Ok(()) } else { Err(events) }
     })
@@ -60,7 +60,7 @@ async fn wait_for_event(fleet: &TestFleet, text: &str) {
 async fn sync_watches_a_directory_and_prunes_only_its_own_apps() {
     let fleet = TestFleet::start(PROGRAM, 2).await;
     fleet.apply(&app("own", 9010, "by hand")).await.assert_exit(0);
-    // As the kubelet mounts a ConfigMap: the files are links, and one link changes all of them.
+    // The layout of a ConfigMap that the kubelet mounts: the files are symlinks, and one symlink switches all of them.
     let mount = fleet.directory().join("mount");
     let version = |number: u32, files: &[(&str, String)]| {
         let folder = mount.join(format!("..{number}"));
@@ -81,7 +81,7 @@ async fn sync_watches_a_directory_and_prunes_only_its_own_apps() {
         (|text: &str| ("web.toml", app("web", 9011, text)), ("mail.toml", app("mail", 9012, "mail")));
     version(1, &[web("one"), mail.clone()]);
     let folder = mount.to_str().unwrap();
-    // Two of them, on two machines for example, agree.
+    // Two sync processes, for example on two hosts, do not conflict.
     let sync = ["sync", folder, "--name", "shop", "--prune"];
     let nodes = [0, 1].map(|node| fleet.cli_with_program(Path::new(PROGRAM), &[node]));
     let _running = nodes.each_ref().map(|cli| cli.spawn(&sync));
@@ -91,10 +91,10 @@ async fn sync_watches_a_directory_and_prunes_only_its_own_apps() {
     wait_for_body(&fleet, 9011, "two").await;
 
     version(3, &[("web.toml", "[[app]]\nname = \"web\"\nlisten = [\"http:x\"]\n".to_owned()), mail]);
-    wait_for_event(&fleet, "sync from shop: nothing is changed").await;
+    wait_for_event(&fleet, "sync from shop: failed to apply").await;
     wait_for_body(&fleet, 9011, "two").await;
     version(4, &[web("four")]);
-    wait_for_event(&fleet, "sync from shop: all is in order again").await;
+    wait_for_event(&fleet, "sync from shop: succeeded after an earlier failure").await;
     wait_for_body(&fleet, 9011, "four").await;
     wait_until_deleted(&fleet, "mail").await;
 
@@ -110,7 +110,11 @@ async fn sync_can_run_once_or_as_a_dry_run() {
     let folder = fleet.directory().join("apps");
     fs::create_dir(&folder).unwrap();
     let at = folder.to_str().unwrap();
-    fleet.cli(["sync", at, "--once"]).await.assert_exit(2).assert_contains("there is no *.toml");
+    fleet
+        .cli(["sync", at, "--once"])
+        .await
+        .assert_exit(2)
+        .assert_contains("no *.toml, *.yaml, *.yml or *.json files found");
     for (name, port) in [("web", 9011), ("mail", 9012)] {
         fs::write(folder.join(format!("{name}.toml")), app(name, port, name)).unwrap();
     }
@@ -122,20 +126,20 @@ async fn sync_can_run_once_or_as_a_dry_run() {
         .cli(["sync", at, "--once", "--name", "office"])
         .await
         .assert_exit(5)
-        .assert_contains("comes from the sync `shop`");
+        .assert_contains("is owned by sync `shop`");
     fs::remove_file(folder.join("web.toml")).unwrap();
     let prune = ["sync", at, "--once", "--name", "shop", "--prune"];
     fleet.cli([&prune[..], &["--dry-run"]].concat()).await.assert_exit(0).assert_contains("1 app deleted");
     fleet.cli(prune).await.assert_exit(0).assert_contains("web is being deleted");
     wait_until_deleted(&fleet, "web").await;
-    // Another folder in the place of the right one.
+    // Simulate syncing the wrong directory by mistake.
     fs::rename(folder.join("mail.toml"), fleet.directory().join("mail.toml")).unwrap();
     fs::write(folder.join("new.toml"), app("new", 9013, "new")).unwrap();
-    fleet.cli(prune).await.assert_exit(1).assert_contains("not deleted: mail");
+    fleet.cli(prune).await.assert_exit(1).assert_contains("none of the previously synced apps: mail");
     wait_for_body(&fleet, 9012, "mail").await;
 }
 
-/// Podman with a place of its own, and its service. Both end with the test.
+/// Podman with its own storage directory, and its API service. Containers and service are stopped on drop.
 struct Podman {
     directory: PathBuf,
     service: Child,
@@ -164,7 +168,7 @@ impl Podman {
         assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
     }
 
-    /// Runs a container that passes connections on to `target`. It shares the programs and the network of this machine.
+    /// Runs a container that forwards connections to `target`. It shares the host's `/usr` and network.
     fn run(&self, name: &str, port: u16, target: std::net::SocketAddr, extra: &[&str]) {
         let root = self.directory.join(name);
         ["proc", "dev", "sys", "tmp", "etc", "usr", "run"]
@@ -183,7 +187,7 @@ impl Podman {
             "--label=app=web",
             &port_label,
         ];
-        // Where limits cannot be raised they have to be asked for.
+        // Set the ulimits explicitly, because some hosts do not allow raising them to Podman's defaults.
         let limits = ["--ulimit=nofile=1000:1000", "--ulimit=nproc=1000:1000"];
         let listen = format!("TCP-LISTEN:{port},fork,reuseaddr,bind=127.0.0.1");
         let (root, target) = (root.display().to_string(), format!("TCP:{target}"));
@@ -194,7 +198,7 @@ impl Podman {
 
 impl Drop for Podman {
     fn drop(&mut self) {
-        // They are gone already if all went well.
+        // If the test passed, the containers are already gone.
         let _gone = Self::command(&self.directory).args(["rm", "--all", "--force", "--time=0"]).output();
         let _ended = self.service.kill().and_then(|()| self.service.wait());
     }
@@ -221,7 +225,7 @@ async fn containers_are_targets_while_their_engine_reports_them_healthy() {
     proxy.args(["proxy", "-f", web.to_str().unwrap()]).env("DOCKER_HOST", socket);
     let mut proxy = proxy.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
     let wait_for_origins = async |expected: &[&str]| {
-        eventually(&format!("{expected:?} answer"), SOON, async || {
+        eventually(&format!("exactly {expected:?} respond"), SOON, async || {
             let mut responders = std::collections::BTreeSet::new();
             for _ in 0..12 {
                 responders.insert(get(([127, 0, 0, 1], listen).into(), "/").await?.1.trim().to_owned());

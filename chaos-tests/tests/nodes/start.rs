@@ -1,4 +1,5 @@
-//! Every way in which a node starts, with apps that need every kind of state: certificates, secrets, a module, a chosen port.
+//! Every way to start a node, with apps that need every kind of state: certificates, secrets, a Wasm module and an
+//! automatically assigned port.
 
 use std::{
     env, fs,
@@ -159,7 +160,7 @@ impl Deployment {
             .as_array()
             .unwrap()
             .len();
-        eventually("the node has stored what it serves", SOON, async || {
+        eventually("the node has stored its last known good state", SOON, async || {
             let served = LastKnownGoodFile::open(&node.data_dir()).1.ok_or("nothing is stored".to_owned())?;
             let serves =
                 |app: &&_| served.fleet.newest_serving_generation(served.identity.node, app).is_some();
@@ -173,7 +174,7 @@ impl Deployment {
         eventually("the node rejoins", SOON * 2, async || {
             self.assert_serves("during a rejoin").await;
             let id = node_id(&self.fleet).await?;
-            if id == old_id { Err("it has its old id".to_owned()) } else { Ok(()) }
+            if id == old_id { Err("the node still has its old id".to_owned()) } else { Ok(()) }
         })
         .await;
         self.fleet.wait_until_settled().await;
@@ -220,7 +221,7 @@ async fn chosen_port(fleet: &TestFleet) -> Option<u16> {
 async fn node_id(fleet: &TestFleet) -> Result<u64, String> {
     let status = fleet.node(0).status().await.map_err(|status| status.message().to_owned())?;
     let node = status.nodes.iter().find(|node| node.name == fleet.node(NODE).name());
-    node.map(|node| node.id).ok_or("it is no member".to_owned())
+    node.map(|node| node.id).ok_or("the node is not a member".to_owned())
 }
 
 async fn curl(when: &str, arguments: &[&str]) {
@@ -284,7 +285,7 @@ async fn every_app_serves_after_a_restart_or_an_upgrade_on_a_full_or_read_only_d
     deployment.wait_until_persisted().await;
 
     deployment.stop().await;
-    assert!(!sh(&format!("cat /dev/zero >{DISK}/junk")).await, "it ends when the disk is full");
+    assert!(!sh(&format!("cat /dev/zero >{DISK}/junk")).await, "`cat` fails when the disk is full");
     deployment.start_and_assert_serves("on a full disk").await;
     deployment.upgrade().await.assert_exit(0);
     deployment.assert_serves("after an upgrade on a full disk").await;
@@ -303,7 +304,7 @@ async fn every_app_serves_after_a_restart_or_an_upgrade_on_a_full_or_read_only_d
         .cli_at(NODE, arguments)
         .await
         .assert_exit(1)
-        .assert_contains("the node goes on as it was");
+        .assert_contains("the old process keeps running");
     deployment.assert_serves("after a failed upgrade on a read-only disk").await;
     deployment.upgrade().await.assert_exit(0);
     deployment.assert_serves("after an upgrade on a read-only disk").await;
@@ -332,7 +333,7 @@ async fn every_app_serves_after_a_restart_or_an_upgrade_on_a_full_or_read_only_d
     deployment.assert_serves_until_rejoined(before).await;
 }
 
-/// `FLOTILLA_RELEASED_0_2` names the program of version 0.2.
+/// `FLOTILLA_RELEASED_0_2` is the path of the version 0.2 binary.
 #[tokio::test]
 async fn every_app_serves_after_an_upgrade_or_a_restart_from_version_0_2() {
     let Some(released) = env::var_os("FLOTILLA_RELEASED_0_2").map(PathBuf::from) else {
@@ -376,7 +377,7 @@ async fn a_node_is_not_ready_while_a_previously_served_port_is_closed() {
     let app = |name, port| spec::app(name, port, &[echo.address()], "");
     fleet.apply(&(app("web", "9000") + &app("mail", "9001"))).await.assert_exit(0);
     let admin = fleet.node(0).admin_address();
-    // A port that only a new app wants does not count.
+    // A port that only a new app needs does not affect readiness.
     let _taken = TcpListener::bind(fleet.node(0).port(9002)).unwrap();
     fleet.apply(&app("new", "9002")).await.assert_exit(1);
     assert_eq!(get(admin, "/readyz").await.unwrap().0, 200);
@@ -394,7 +395,7 @@ async fn a_node_is_not_ready_while_a_previously_served_port_is_closed() {
     })
     .await;
     let (_, text) = get(admin, "/readyz").await.unwrap();
-    assert!(text.contains("app `web` does not serve here") && text.contains("9000"), "{text}");
+    assert!(text.contains("app `web` is not serving on this node") && text.contains("9000"), "{text}");
     drop(taken);
     eventually("the node is ready", SOON, async || {
         let (status, text) = get(admin, "/readyz").await?;
@@ -504,7 +505,7 @@ async fn a_secret_is_rejected_if_a_serving_or_pending_generation_cannot_load_it(
         let tls = format!("tls = {{ ca = \"secret:{}\" }}", kind.replace('_', "-"));
         format!("access = {{ {kind} = {{ targets = [\"{}\"], {tls} }} }}", origin.address())
     };
-    // The name of a secret and its app, good content, how the app uses it, and the role that the refusal names.
+    // The name of a secret and its app, valid content, how the app uses it, and the role named in the error.
     let uses = [
         ("pair", pair.clone(), tls(""), "a server certificate"),
         (
@@ -558,7 +559,7 @@ async fn a_secret_is_rejected_if_a_serving_or_pending_generation_cannot_load_it(
     }
     put_secret(&fleet, "unused", "anything").await.assert_exit(0);
 
-    // A pair in two secrets is replaced without a moment in which it does not match.
+    // A certificate and key in two secrets can be replaced so that they match at every step.
     put_secret(&fleet, "cert", &next_cert)
         .await
         .assert_exit(2)
@@ -567,7 +568,7 @@ async fn a_secret_is_rejected_if_a_serving_or_pending_generation_cannot_load_it(
         put_secret(&fleet, name, content).await.assert_exit(0);
     }
 
-    // The generation that serves counts while its successor, which does not use the secret, is not ready.
+    // The serving generation is checked while the next one, which does not use the secret, is not ready.
     let listen = "\"http:9100\"";
     let with_secret = "access = { basic = { file = \"secret:staff\" } }";
     put_secret(&fleet, "staff", &users("ann")).await.assert_exit(0);

@@ -1,4 +1,4 @@
-//! Three nodes behind a real load balancer, with the configuration that `deploy/` ships: it forwards, and no
+//! Three nodes behind a real load balancer, with the static configuration from `deploy/`: it forwards traffic, and no
 //! connection is lost while nodes restart.
 
 use std::{
@@ -20,7 +20,7 @@ use flotilla_chaos_tests::{
 
 use crate::PROGRAM;
 
-/// The file of `deploy/load-balancer`, for this fleet, listening on one more address of it.
+/// Returns a file from `deploy/load-balancer` adapted to this fleet, and the spare address on which it listens.
 fn config(name: &str, fleet: &TestFleet) -> (String, SocketAddr) {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/load-balancer").join(name);
     let mut config = fs::read_to_string(file).unwrap();
@@ -39,7 +39,7 @@ fn config(name: &str, fleet: &TestFleet) -> (String, SocketAddr) {
 struct Balancer(Child);
 
 impl Balancer {
-    /// What it says goes to `balancer.log`.
+    /// Starts the load balancer, with its output in `balancer.log`.
     fn start(command: &mut Command, fleet: &TestFleet) -> Self {
         let log = File::create(fleet.directory().join("balancer.log")).unwrap();
         let process = command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn();
@@ -49,14 +49,14 @@ impl Balancer {
 
 impl Drop for Balancer {
     fn drop(&mut self) {
-        // Asked, it ends its workers too.
+        // SIGTERM makes the balancer stop its workers too.
         let pid = nix::unistd::Pid::from_raw(i32::try_from(self.0.id()).unwrap());
         let _result = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGTERM);
         drop(self.0.wait());
     }
 }
 
-/// Three nodes behind HAProxy as `deploy/` sets it up; `None` where it is not installed.
+/// Starts three nodes behind HAProxy, configured as in `deploy/`. Returns `None` if HAProxy is not installed.
 async fn behind_haproxy() -> Option<(TestFleet, Balancer, SocketAddr)> {
     let haproxy = peers::program("haproxy")?;
     let fleet = TestFleet::start(PROGRAM, 3).await;
@@ -66,7 +66,7 @@ async fn behind_haproxy() -> Option<(TestFleet, Balancer, SocketAddr)> {
     Some((fleet, balancer, frontend))
 }
 
-/// The same with nginx.
+/// Starts three nodes behind nginx, configured as in `deploy/`. Returns `None` if nginx is not installed.
 async fn behind_nginx() -> Option<(TestFleet, Balancer, SocketAddr)> {
     let nginx = peers::program("nginx")?;
     let fleet = TestFleet::start(PROGRAM, 3).await;
@@ -112,7 +112,7 @@ async fn assert_forwards_with_one_node_stopped(fleet: &mut TestFleet, frontend: 
 /// Applies the app, and waits until the balancer forwards to it.
 async fn apply_behind_balancer(fleet: &TestFleet, frontend: SocketAddr) -> origin::Echo {
     let echo = origin::Echo::start("echo");
-    // As deploy/load-balancer/web.toml has it; connections of the loopback come from 127.0.0.1.
+    // As in deploy/load-balancer/web.toml, except that loopback connections come from 127.0.0.1.
     let listen = "{ port = 8080, proxy_protocol = \"accept\", trusted_proxies = [\"127.0.0.0/8\"] }";
     fleet.apply(&spec::app("web", listen, &[echo.address()], "")).await.assert_exit(0);
     eventually("the balancer forwards", SOON, async || {
@@ -145,9 +145,9 @@ async fn restart_every_node_under_load(fleet: &mut TestFleet, frontend: SocketAd
     report.assert_clean();
 }
 
-/// Some seconds' worth of operations: the balancer checks its servers every second.
+/// Waits for a few seconds' worth of operations, because the balancer checks its servers once per second.
 async fn wait_for_operations(load: &flotilla_chaos_tests::load::RunningLoad, baseline: u64) {
-    eventually("the load goes on", Duration::from_secs(60), async || match load.finished() - baseline {
+    eventually("the load continues", Duration::from_secs(60), async || match load.finished() - baseline {
         900.. => Ok(()),
         fewer => Err(fewer),
     })

@@ -13,7 +13,7 @@ use tokio::{io::AsyncWriteExt as _, net::TcpStream};
 
 use crate::PROGRAM;
 
-/// A user with a home directory of its own, who talks to one node.
+/// A user with a separate home directory, whose CLI connects to one node.
 struct User(Cli);
 
 impl User {
@@ -37,7 +37,7 @@ async fn admin(fleet: &TestFleet, command: &str) -> Output {
     fleet.cli(command.split(' ')).await
 }
 
-/// Writes a spec into a folder of its own, and returns the folder.
+/// Writes a spec into a new directory, and returns the directory.
 fn write_spec_dir(fleet: &TestFleet, name: &str, spec: &str) -> String {
     let folder = fleet.directory().join(name);
     fs::create_dir_all(&folder).unwrap();
@@ -72,7 +72,8 @@ async fn a_member_changes_and_sees_only_what_belongs_to_the_team() {
         .assert_contains("in team shop");
     let viewer = User::add(&fleet, "viv", "--role viewer --team shop", follower).await;
 
-    // The first version of `old` is outside the grants. The team can have the app only once it serves another.
+    // The first version of `old` is outside the grants. The app can be assigned to the team only once another version
+    // serves.
     fleet.apply(&spec::app("bank", "9100", &target, "log = { output = \"none\" }")).await.assert_exit(0);
     fleet.apply(&spec::app("old", "9200", &target, "")).await.assert_exit(0);
     admin(&fleet, "team assign shop --app old")

@@ -1,4 +1,4 @@
-//! Traffic while nothing happens, and while everything changes: not one operation may fail.
+//! Traffic on an idle fleet and during continuous changes. No operation may fail.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use crate::PROGRAM;
 
 const MIB: u64 = 1 << 20;
 
-/// What a node may need more while it moves a stream of any length: buffers, and what they fragment.
+/// The additional memory that a node may use for a stream of any length: buffers and heap fragmentation.
 const MEMORY_GROWTH_MAX: u64 = 16 * MIB;
 
 #[tokio::test]
@@ -28,7 +28,7 @@ async fn a_thousand_concurrent_requests_all_succeed() {
     let origin = origin::Http::start("slow");
     fleet.apply(&spec::app("web", "\"http:8080\"", &[origin.address()], "")).await.assert_exit(0);
     let address = fleet.node(0).port(8080);
-    // All of them are under way when the first is answered.
+    // All requests are in flight when the first response arrives.
     let load = Load::http([address], "/slow?ms=2000").clients(1_000).operations(1_000);
     let report = load.timeout(Duration::from_secs(30)).run().await;
     eprintln!("{report}");
@@ -55,7 +55,7 @@ async fn check_memory_while_streaming(bytes: u64) {
     fleet.apply(&spec::app("web", "\"http:8080\"", &[http.address()], "")).await.assert_exit(0);
     fleet.apply(&spec::app("raw", "9000", &[echo.address()], "")).await.assert_exit(0);
     let node = fleet.node(0);
-    // A short one of each first: what the first connection of a process needs is not the stream's.
+    // Warm up with short transfers, so that one-time allocations are not attributed to the stream.
     download(node, 32 * MIB).await;
     upload(node, 32 * MIB).await;
     round_trip(node, 32 * MIB).await;
@@ -67,12 +67,12 @@ async fn check_memory_while_streaming(bytes: u64) {
     }
 }
 
-/// HTTP from the origin. Returns the most memory that the node had.
+/// Downloads from the origin over HTTP. Returns the node's peak resident memory.
 async fn download(node: &Node, bytes: u64) -> u64 {
     let mut stream = TcpStream::connect(node.port(8080)).await.unwrap();
     let request = format!("GET /bytes/{bytes} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
-    // A reader that does nothing for a while: the stream has to wait for it, in nobody's memory.
+    // Pause before reading: the proxy must apply backpressure instead of buffering the stream.
     sleep(Duration::from_millis(300)).await;
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
@@ -81,7 +81,7 @@ async fn download(node: &Node, bytes: u64) -> u64 {
     receive_and_verify(&mut stream, bytes, node).await
 }
 
-/// HTTP to the origin, which checks the bytes itself.
+/// Uploads over HTTP to the origin, which verifies the bytes. Returns the node's peak resident memory.
 async fn upload(node: &Node, bytes: u64) -> u64 {
     let mut stream = TcpStream::connect(node.port(8080)).await.unwrap();
     let head =
@@ -97,7 +97,7 @@ async fn upload(node: &Node, bytes: u64) -> u64 {
     peak
 }
 
-/// TCP to the origin and back, both ways at once, with a half-closed end.
+/// Sends bytes to a TCP echo origin while reading them back, and ends with a half-close.
 async fn round_trip(node: &Node, bytes: u64) -> u64 {
     let mut stream = TcpStream::connect(node.port(9000)).await.unwrap();
     let (mut read, mut write) = stream.split();
@@ -121,7 +121,7 @@ async fn send(stream: &mut (impl AsyncWrite + Unpin), bytes: u64, node: &Node) -
     memory.peak
 }
 
-/// Reads to the end of the stream, which must be `bytes` long and right.
+/// Reads to the end of the stream, and verifies its content and that it is `bytes` long.
 async fn receive_and_verify(stream: &mut (impl AsyncRead + Unpin), bytes: u64, node: &Node) -> u64 {
     let mut pattern = Pattern::default();
     let mut memory = PeakMemory::new(node);
@@ -137,11 +137,11 @@ async fn receive_and_verify(stream: &mut (impl AsyncRead + Unpin), bytes: u64, n
     memory.peak
 }
 
-/// The most memory that a node had while a stream went on.
+/// The peak resident memory of a node during a transfer.
 struct PeakMemory<'a> {
     node: &'a Node,
     peak: u64,
-    /// The position in the stream at which to look again.
+    /// The stream position at which to take the next sample.
     next_sample_at: u64,
 }
 
@@ -160,7 +160,7 @@ impl<'a> PeakMemory<'a> {
 
 #[tokio::test]
 async fn thirty_applies_lose_no_connection() {
-    // What counts is that none is lost; how many a busy machine opens is not a matter for a test.
+    // The minimum rate is low because it depends on the machine's load; what matters is that no connection is lost.
     applies_under_load(30, 100).await;
 }
 
@@ -171,8 +171,9 @@ async fn two_hundred_applies_lose_no_connection() {
     applies_under_load(200, 2_000).await;
 }
 
-/// Each apply moves both apps to the other set of targets, and takes a port away or adds it again, while
-/// clients open 2,200 connections per second and others keep theirs. `per_second_min`: opened in fact.
+/// Each apply moves both apps to the other set of targets, and removes or re-adds a port, while clients open 2,200
+/// connections per second and others use keep-alive. `per_second_min` is the connection rate that must actually be
+/// reached.
 async fn applies_under_load(applies: u32, per_second_min: u32) {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let echoes = ["blue", "green"].map(origin::Echo::start);
@@ -180,7 +181,7 @@ async fn applies_under_load(applies: u32, per_second_min: u32) {
     let specs = |round: u32| {
         let variant = usize::try_from(round % 2).unwrap();
         let ports = ["9000", "9000, 9001"][variant];
-        // The drain of a port that goes is not what is waited for here.
+        // This test does not wait for the removed port to drain.
         spec::app("raw", ports, &[echoes[variant].address()], &format!("description = \"{round}\""))
             + &spec::app(
                 "web",

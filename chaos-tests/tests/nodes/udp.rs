@@ -1,4 +1,4 @@
-//! UDP through a fleet: real name servers, which `dnsperf` asks while changes and upgrades go on.
+//! UDP through a fleet: `dnsperf` queries real DNS servers during app changes and node upgrades.
 
 use std::{
     net::{SocketAddr, TcpListener, UdpSocket},
@@ -24,7 +24,7 @@ const PORT: u16 = 5300;
 /// A query for the address of `a.test`.
 const QUERY: &[u8] = b"\x12\x34\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x01a\x04test\x00\x00\x01\x00\x01";
 
-/// A dnsmasq that knows an address for every name below `test`.
+/// A dnsmasq that resolves every name under `test`.
 struct DnsServer {
     process: Child,
     address: SocketAddr,
@@ -62,11 +62,11 @@ impl Drop for DnsServer {
     }
 }
 
-/// Asks for the address of a name until there is an answer.
+/// Repeats a DNS query until the expected response arrives.
 async fn wait_for_dns_response(address: SocketAddr) {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     socket.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
-    eventually(&format!("{address} answers"), SOON, async || {
+    eventually(&format!("{address} responds"), SOON, async || {
         socket.send_to(QUERY, address).map_err(|err| err.to_string())?;
         let mut response = [0; 512];
         let length = socket.recv(&mut response).map_err(|err| err.to_string())?;
@@ -79,8 +79,8 @@ async fn wait_for_dns_response(address: SocketAddr) {
     .await;
 }
 
-/// Starts to ask for names, until it is told to stop. The buffers of all sockets hold what comes in a second, so that a busy
-/// machine loses nothing.
+/// Starts sending queries until `stop_dnsperf` is called. The rate is low enough for every socket buffer to hold one
+/// second of queries, so that a busy machine loses none.
 fn start_dnsperf(dnsperf: &Path, names: &str, address: SocketAddr) -> Child {
     Command::new(dnsperf)
         .args(["-s", &address.ip().to_string(), "-p", &address.port().to_string(), "-d", names])
@@ -91,7 +91,7 @@ fn start_dnsperf(dnsperf: &Path, names: &str, address: SocketAddr) -> Child {
         .unwrap()
 }
 
-/// Stops asking, and returns how many queries were completed and how many were lost.
+/// Stops `dnsperf`, and returns the numbers of completed and lost queries.
 fn stop_dnsperf(dnsperf: Child) -> (u64, u64) {
     kill(Pid::from_raw(dnsperf.id().try_into().unwrap()), Signal::SIGINT).unwrap();
     let output = String::from_utf8(dnsperf.wait_with_output().unwrap().stdout).unwrap();
@@ -115,7 +115,7 @@ async fn no_query_is_lost_while_an_app_changes_and_a_node_is_upgraded() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let (one, other) = (DnsServer::start(&dnsmasq), DnsServer::start(&dnsmasq));
     fleet.apply(&dns(&[&one], "")).await.assert_exit(0);
-    // The same number over TCP belongs to another app.
+    // Another app uses the same port number over TCP.
     let tcp = format!("[[app]]\nname = \"tcp\"\nlisten = [{PORT}]\ntargets = [\"{}\"]\n", one.address);
     fleet.apply(&tcp).await.assert_exit(0);
     fleet.cli(["app", "ports"]).await.assert_exit(0).assert_contains("udp");

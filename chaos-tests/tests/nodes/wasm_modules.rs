@@ -1,4 +1,4 @@
-//! The modules of filters on their way to every node of a fleet, whoever dies meanwhile.
+//! The WebAssembly modules of filters are distributed to every node, even if nodes die in the meantime.
 
 use std::fs;
 
@@ -13,11 +13,11 @@ use flotilla_spec::{MODULE_PART_BYTES_MAX, ModuleDigest};
 
 use crate::PROGRAM;
 
-/// A module that zstd cannot make smaller, of several parts.
+/// Returns an incompressible module that needs several upload parts.
 fn large_module(seed: u32) -> Vec<u8> {
     let mut state = seed;
     let next = || {
-        // Numbers that look random, by Marsaglia's xorshift.
+        // Marsaglia's xorshift generator.
         state ^= state << 13;
         state ^= state >> 17;
         state ^= state << 5;
@@ -26,7 +26,7 @@ fn large_module(seed: u32) -> Vec<u8> {
     noop_filter(&std::iter::repeat_with(next).take(100_000).flatten().collect::<Vec<u8>>())
 }
 
-/// An app that answers by itself, with a filter.
+/// Returns the spec of an app with a direct response and a filter.
 fn app(name: &str, port: u16, wasm: &str) -> String {
     format!(
         "[[app]]\nname = \"{name}\"\nlisten = [\"http:{port}\"]\n\
@@ -35,7 +35,7 @@ fn app(name: &str, port: u16, wasm: &str) -> String {
     )
 }
 
-/// Waits until the app serves at the node and the node remembers this module beside its store.
+/// Waits until the node serves the app and has saved the module beside its store.
 async fn wait_for_module(node: &Node, port: u16, app: &str, module: &[u8]) {
     let name = ModuleDigest::of(module).to_string().replace(':', "-");
     let file = node.data_dir().join("served.modules").join(name);
@@ -49,7 +49,7 @@ async fn wait_for_module(node: &Node, port: u16, app: &str, module: &[u8]) {
     .await;
 }
 
-/// Brings part of a module as any program can.
+/// Uploads one part of a module directly through the gRPC API.
 async fn upload_part(
     node: &Node,
     module: ModuleDigest,
@@ -76,16 +76,16 @@ async fn a_module_is_distributed_with_its_app_and_persists_on_every_node() {
     fs::write(fleet.directory().join("guard.wasm"), &module).unwrap();
     let web = fleet.file("web.toml", &app("web", 9011, "guard.wasm"));
     fleet.cli(["app", "plan", "-f", &web]).await.assert_exit(0).assert_contains("1 app changes");
-    let uploaded = format!("brought module {digest}");
+    let uploaded = format!("uploaded module {digest}");
     fleet.cli(["app", "apply", "-f", &web]).await.assert_exit(0).assert_contains(&uploaded);
     for node in fleet.nodes() {
         wait_for_module(node, 9011, "web", &module).await;
     }
 
-    // It is there, for whoever names the file and whoever names the digest.
+    // The fleet now has the module, whether a spec refers to it by file or by digest.
     let mail = fleet.file("mail.toml", &app("mail", 9012, "guard.wasm"));
     let applied = fleet.cli(["app", "apply", "-f", &mail]).await.assert_exit(0);
-    assert!(!applied.stderr.contains("brought"), "{applied}");
+    assert!(!applied.stderr.contains("uploaded"), "{applied}");
     let printed = fleet
         .cli(["app", "get", "web", "-o", "toml"])
         .await
@@ -98,7 +98,7 @@ async fn a_module_is_distributed_with_its_app_and_persists_on_every_node() {
     fleet.join(new, 0).await;
     wait_for_module(fleet.node(new), 9011, "web", &module).await;
 
-    // A node that is alone, and comes back with nobody to ask.
+    // A node that restarts alone has no peer to fetch the module from.
     let backup = fleet.directory().join("backup").display().to_string();
     fleet.cli(["cluster", "backup", &backup]).await.assert_exit(0);
     (0..4).for_each(|node| fleet.node_mut(node).kill());
@@ -127,10 +127,10 @@ async fn a_module_outlives_the_leader_that_received_it() {
     fleet.node_mut(leader).kill();
 
     fleet.apply(&app("web", 9011, &digest.to_string())).await.assert_exit(0);
-    // The next leader has the beginning of the other one.
+    // The new leader already has the first part of the second module.
     fs::write(fleet.directory().join("second.wasm"), &second).unwrap();
     let mail = fleet.file("mail.toml", &app("mail", 9012, "second.wasm"));
-    fleet.cli(["app", "apply", "-f", &mail]).await.assert_exit(0).assert_contains("brought module");
+    fleet.cli(["app", "apply", "-f", &mail]).await.assert_exit(0).assert_contains("uploaded module");
     fleet.node_mut(leader).start().await;
     for node in fleet.nodes() {
         wait_for_module(node, 9011, "web", &first).await;
@@ -155,8 +155,8 @@ async fn an_invalid_or_missing_module_changes_nothing() {
     let file = fleet.directory().join("guard.wasm");
     for (content, reason) in [
         (None, "No such file"),
-        (Some(&module[..module.len() - 2]), "cut off or damaged"),
-        (Some(&b"<html>404</html>"[..]), "is no WebAssembly module"),
+        (Some(&module[..module.len() - 2]), "truncated or damaged"),
+        (Some(&b"<html>404</html>"[..]), "is not a WebAssembly module"),
     ] {
         if let Some(content) = content {
             fs::write(&file, content).unwrap();
@@ -166,12 +166,12 @@ async fn an_invalid_or_missing_module_changes_nothing() {
         }
     }
 
-    // What is damaged on its way is not kept, and can be brought again.
+    // A module that is corrupted in transit is discarded, and can be uploaded again.
     let damaged = noop_filter(b"two");
     let refused = upload_part(fleet.node(0), digest, &damaged, 0).await.unwrap_err();
-    assert!(refused.contains("its digest differs"), "{refused}");
+    assert!(refused.contains("digest mismatch"), "{refused}");
     fleet.apply(&by_digest).await.assert_exit(1);
     fs::write(&file, &module).unwrap();
-    fleet.cli(["app", "apply", "-f", &web]).await.assert_exit(0).assert_contains("brought module");
+    fleet.cli(["app", "apply", "-f", &web]).await.assert_exit(0).assert_contains("uploaded module");
     wait_for_module(fleet.node(0), 9011, "web", &module).await;
 }

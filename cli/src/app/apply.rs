@@ -1,4 +1,4 @@
-//! `flotilla app apply`: creates and changes apps, and waits until they serve.
+//! `flotilla app apply`: creates and updates apps, and waits until they are serving.
 
 use flotilla_api::v1::{
     AppChange, AppChanged, ApplyAppsReply, ApplyAppsRequest, Rollout, WatchRolloutRequest,
@@ -17,43 +17,42 @@ use crate::{
     json, regions, spec_file,
 };
 
-/// Create and change apps, and wait until they serve
+/// Create or update apps and wait until they are serving
 ///
-/// All apps of the files change together or not at all. Each then moves to its next generation
-/// node by node, and back by itself when a node does not become ready. Ctrl-C detaches; the
-/// rollout goes on. Files that specs name beside themselves are read, and modules of filters
-/// are brought to the fleet if it has not got them.
+/// All apps in the files are changed atomically. Each app then rolls out its next generation node by node, and rolls
+/// back automatically if a node does not become ready. Ctrl-C detaches; the rollout continues. Files that a spec refers
+/// to are read relative to the spec, and filter modules are uploaded if the fleet does not have them yet.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla app apply -f web.toml
-  flotilla app apply -f apps/                       every spec of a folder, in one step
-  flotilla app apply -f web.toml -f mail.yaml       both, in one step
-  flotilla app apply -f web.toml --if-version 12    only if nobody else changed it
-  flotilla app apply -f apps/ --prune               and delete what the folder does not have any more
-  flotilla --context fra,ams app apply -f web.toml  in one region, and when it serves there in the next
+  flotilla app apply -f apps/                       all specs in a directory, atomically
+  flotilla app apply -f web.toml -f mail.yaml       both files, atomically
+  flotilla app apply -f web.toml --if-version 12    only if the app is still at version 12
+  flotilla app apply -f apps/ --prune               also delete apps that are not in the directory
+  flotilla --context fra,ams app apply -f web.toml  one region at a time, waiting until each is serving
   generate-spec | flotilla app apply -f -")]
 pub(crate) struct Args {
-    /// File (TOML, YAML or JSON), folder of files, or - for stdin; may be repeated
+    /// Spec file (TOML, YAML or JSON), directory of spec files, or - for stdin; may be repeated
     #[arg(short, long, value_name = "FILE|DIR|-", required = true)]
     file: Vec<String>,
-    /// Show what would change, and change nothing
+    /// Show what would change without changing anything
     #[arg(long, conflicts_with = "no_wait")]
     dry_run: bool,
-    /// What to wait for: `serving` on every live node, by digest; `ready` on every live node;
-    /// or `committed`, which only the log has
+    /// What to wait for: `serving` on every live node, verified by digest; `ready` on every live node; or `committed`
+    /// to the Raft log
     #[arg(long, value_enum, value_name = "UNTIL", require_equals = true, num_args = 0..=1,
           default_value = "serving", default_missing_value = "serving", conflicts_with = "dry_run")]
     wait: Wait,
-    /// The same as --wait=committed
+    /// Same as --wait=committed
     #[arg(long, conflicts_with = "wait")]
     no_wait: bool,
-    /// Refuse unless the app is at this version; 0: it must not exist
+    /// Fail unless the app is at this version; 0 means that it must not exist
     #[arg(long, value_name = "N")]
     if_version: Option<u64>,
-    /// Then delete the apps that the fleet has and the folder has not; all others must serve first
+    /// Also delete the apps that are not in the directory, once all other apps are serving
     #[arg(long, conflicts_with_all = ["no_wait", "if_version"])]
     prune: bool,
-    /// Do not ask before apps are deleted
+    /// Do not ask for confirmation before deleting apps
     #[arg(short, long, requires = "prune")]
     yes: bool,
 }
@@ -70,7 +69,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         prune::check_directories(&args.file)?;
     }
     let specs = spec_file::read_all(&args.file, &globals.output)?;
-    // A plan has the warnings itself.
+    // A dry run prints the warnings as part of the plan.
     if !args.dry_run {
         spec_file::warn(&specs.apps, &globals.output);
     }
@@ -118,7 +117,9 @@ async fn apply_and_prune(
     changes: Vec<AppChange>,
 ) -> Result<Exit, Failure> {
     if args.wait != Wait::Serving {
-        return Err(Failure::usage("--prune deletes only when the rest serves, so it cannot wait for less"));
+        return Err(Failure::usage(
+            "--prune requires --wait=serving: it deletes only once the other apps serve",
+        ));
     }
     let pruning = prune::plan(client, globals, specs, changes.clone(), args.dry_run).await?;
     if args.dry_run {
@@ -132,13 +133,13 @@ async fn apply_and_prune(
     if exit == Exit::Done {
         apps.extend(pruning.delete(client, globals).await?);
     } else if !pruning.is_empty() {
-        globals.output.eprint("nothing was deleted, because not all of the others serve");
+        globals.output.eprint("nothing was deleted because not all other apps are serving");
     }
     globals.output.json("AppsApplied", || applied_json(&apps, &rollouts))?;
     Ok(exit)
 }
 
-/// Says what became of apps that were changed, when they are as far as is waited for.
+/// Waits until the changed apps reach the stage `until`, then prints the result.
 pub(crate) async fn wait_and_report(
     globals: &GlobalArgs,
     client: &mut Client,
@@ -155,7 +156,7 @@ pub(crate) async fn wait_and_report(
     Ok(exit)
 }
 
-/// Applies specs to the fleet of `client` and waits until they serve, as the verb does.
+/// Applies specs through `client` and waits until they are serving, as `app apply` does.
 pub(crate) async fn apply(globals: &GlobalArgs, client: &mut Client, specs: &Specs) -> Result<Exit, Failure> {
     modules::upload(globals, client, &specs.modules).await?;
     let reply = send(globals, client, app_changes(&specs.apps, None)?).await?;
@@ -181,7 +182,7 @@ async fn wait(
 ) -> Result<(Exit, Vec<Rollout>), Failure> {
     let (serving, rolling_out) = partition_by_serving(client, apps).await;
     for app in &serving {
-        globals.output.note(format!("= {} is unchanged and serves (version {})", app.app, app.version));
+        globals.output.note(format!("= {} is unchanged and serving (version {})", app.app, app.version));
     }
     let followed = rolling_out
         .iter()
@@ -191,14 +192,14 @@ async fn wait(
     Ok((result.exit, result.rollouts))
 }
 
-/// Specs as the fleet takes them.
+/// Converts specs to the `AppChange` messages of the API.
 pub(crate) fn app_changes(specs: &[AppSpec], if_version: Option<u64>) -> Result<Vec<AppChange>, Failure> {
     if if_version.is_some() && specs.len() != 1 {
-        let message = format!("--if-version is about one app, and there are {}", specs.len());
-        return Err(Failure::usage(message).help("apply the app from a file of its own"));
+        let message = format!("--if-version requires exactly one app, but found {}", specs.len());
+        return Err(Failure::usage(message).help("apply the app from a separate file"));
     }
     if specs.is_empty() {
-        return Err(Failure::usage("there is no app in what was read").help("an app begins with `[[app]]`"));
+        return Err(Failure::usage("no apps found in the input").help("an app begins with `[[app]]`"));
     }
     Ok(specs.iter().map(|spec| AppChange { spec: spec.to_json(), if_version }).collect())
 }
@@ -215,12 +216,14 @@ fn report_accepted(globals: &GlobalArgs, apps: &[AppChanged]) -> Result<Exit, Fa
         || applied_json(apps, &[]),
         |_| apps.iter().map(text).collect::<Vec<_>>().join("\n"),
     )?;
-    globals.output.note("the rollout goes on by itself; watch it with: flotilla rollout status --watch");
+    globals
+        .output
+        .note("the rollout continues in the background; watch it with: flotilla rollout status --watch");
     Ok(Exit::Done)
 }
 
-/// Apps that serve what was asked for already, and apps that have a way to go. An unchanged app
-/// may still be on its way from an earlier apply.
+/// Splits apps into those that already serve the requested spec and those that are still rolling out. An unchanged app
+/// may still be rolling out from an earlier apply.
 async fn partition_by_serving<'a>(
     client: &Client,
     apps: &'a [AppChanged],

@@ -24,24 +24,24 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Delete an app and free its ports
 ///
-/// Returns when the app has no session left. Sessions may finish until the drain deadline of the app. Its ports stop
-/// accepting connections a second after the drain began, and are free for another app when the drain has ended.
+/// Returns once the app has no sessions left. Existing sessions may run until the app's drain deadline. Its ports stop
+/// accepting connections one second after the drain starts, and are free for another app once the drain ends.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla app delete web
-  flotilla app delete web --yes                   without asking, for scripts
-  flotilla app delete web --yes --wait=closed     until its ports are free for another app")]
+  flotilla app delete web --yes                   without confirmation, for scripts
+  flotilla app delete web --yes --wait=closed     wait until its ports are free for another app")]
 pub(crate) struct Args {
     /// Name of the app
     app: String,
     /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
-    /// Refuse unless the app is at this version
+    /// Fail unless the app is at this version
     #[arg(long, value_name = "N")]
     if_version: Option<u64>,
-    /// What to wait for: `drained`, no live node has a session of the app left; `closed`, its ports are free, too;
-    /// `committed`, the cluster has agreed on the deletion
+    /// What to wait for: `drained`, no live node has sessions of the app; `closed`, its ports are also free;
+    /// `committed`, the deletion is in the Raft log
     #[arg(long, value_enum, value_name = "UNTIL", require_equals = true, num_args = 0..=1,
           default_value = "drained", default_missing_value = "drained")]
     wait: Wait,
@@ -75,13 +75,13 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         Err(failure) => return Err(with_suggestion(&client, &args.app, failure).await),
     };
     let text = if args.no_wait || args.wait == Wait::Committed {
-        format!("✓ {} is being deleted; its sessions may finish", args.app)
+        format!("✓ {} is being deleted; its sessions are draining", args.app)
     } else {
         let started = Instant::now();
         let remaining = tokio::select! {
             remaining = wait_for(args.wait, &client, globals, &changed) => remaining?,
             _ = tokio::signal::ctrl_c() => {
-                globals.output.note("detached; the deletion goes on. Look with: flotilla app list");
+                globals.output.note("detached; the deletion continues. Check it with: flotilla app list");
                 return Ok(Exit::Interrupted);
             }
         };
@@ -95,11 +95,11 @@ async fn confirm(client: &Client, globals: &GlobalArgs, app: &str) -> Result<(),
     let description = describe(client, app).await?;
     let described = description.app.unwrap_or_default();
     if !io::stdin().is_terminal() {
-        return Err(Failure::usage(format!("deleting `{app}` needs --yes when nobody can be asked"))
+        return Err(Failure::usage(format!("deleting `{app}` needs --yes when stdin is not a terminal"))
             .help(format!("flotilla app delete {app} --yes")));
     }
     globals.output.eprint(&format!(
-        "This deletes `{app}` (version {}, {}) from {} and forgets its history.",
+        "This deletes `{app}` (version {}, {}) from {} and discards its history.",
         described.version,
         described.listen.join(", "),
         plural(described.nodes_placed as usize, "node")
@@ -113,8 +113,8 @@ async fn confirm(client: &Client, globals: &GlobalArgs, app: &str) -> Result<(),
     }
 }
 
-/// Waits until the deletion is as far as `wait` asks, and prints its progress. The deletion goes on even while no node
-/// answers, so errors only cost time.
+/// Waits until the deletion reaches the stage `wait`, and prints its progress. The deletion continues even while no
+/// node responds, so failed polls are simply retried.
 async fn wait_for(
     wait: Wait,
     client: &Client,
@@ -139,22 +139,21 @@ async fn wait_for(
         if Instant::now() + POLL_INTERVAL > deadline {
             let last_progress =
                 if last_progress.is_empty() { String::new() } else { format!(": {last_progress}") };
-            let failure = format!("`{app}` is not deleted within --timeout{last_progress}");
-            return Err(
-                Failure::new(Exit::Unreachable, failure).help("the deletion goes on: `flotilla app list`")
-            );
+            let failure = format!("`{app}` was not deleted within --timeout{last_progress}");
+            return Err(Failure::new(Exit::Unreachable, failure)
+                .help("the deletion continues: see `flotilla app list`"));
         }
         sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Asks which nodes still have something of the app. `None` if no node answers, or one that has not applied the
-/// deletion yet.
+/// Fetches the nodes that still hold sessions or ports of the app. Returns `None` if no node responds, or if the
+/// responding node has not applied the deletion yet.
 async fn poll_remaining_nodes(client: &Client, deleted: &AppChanged) -> Option<RemainingNodes> {
     let apps = client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await.ok()?;
     let listed = apps.apps.iter().find(|listed| listed.name == deleted.app);
     match listed.map(|listed| delete_state(listed, deleted)) {
-        // A new app may have the name, which is free as soon as the deleted app is gone.
+        // A new app may have taken the name, which is free as soon as the deleted app is gone.
         None | Some(DeleteState::Recreated) => return Some(RemainingNodes::default()),
         Some(DeleteState::NotApplied) => return None,
         Some(DeleteState::Deleting) => {}
@@ -165,14 +164,14 @@ async fn poll_remaining_nodes(client: &Client, deleted: &AppChanged) -> Option<R
     Some(RemainingNodes::new(&described.nodes, &nodes.nodes))
 }
 
-/// What an app with the name of the deleted one is.
+/// How a listed app relates to the deleted app of the same name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DeleteState {
-    /// The deleted app, which nodes are still giving up.
+    /// The deleted app, which nodes are still draining.
     Deleting,
     /// A new app with the same name.
     Recreated,
-    /// The app before its deletion, which the node that answered has not applied yet.
+    /// The app before its deletion: the responding node has not applied the deletion yet.
     NotApplied,
 }
 
@@ -186,14 +185,14 @@ fn delete_state(listed: &App, deleted: &AppChanged) -> DeleteState {
     }
 }
 
-/// Nodes that still have something of an app that was deleted.
+/// The nodes that still hold sessions or ports of a deleted app.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct RemainingNodes {
-    /// Nodes where sessions may still finish.
+    /// Nodes that are still draining sessions.
     draining: BTreeSet<String>,
-    /// Nodes where only ports are left, which close by themselves.
+    /// Nodes where only ports remain; these close automatically.
     closing: BTreeSet<String>,
-    /// Nodes that are down. They give the app up when they are back.
+    /// Unreachable nodes. They remove the app when they come back.
     down: BTreeSet<String>,
 }
 
@@ -230,7 +229,8 @@ impl RemainingNodes {
             text += "; its ports are closing";
         }
         if !self.down.is_empty() {
-            text += &format!("\n! down, and to give it back when there again: {}", join_names(&self.down));
+            text +=
+                &format!("\n! unreachable nodes will remove it when they return: {}", join_names(&self.down));
         }
         text
     }
@@ -246,7 +246,7 @@ mod tests {
 
     #[test]
     fn remaining_nodes_determine_which_wait_conditions_are_met() {
-        // Each entry of `given`: a node, what it is asked to do, and whether it is down.
+        // Each entry of `given`: node name, desired phase, and whether the node is down.
         let check = |given: &[(&str, &str, bool)], expected_met: &[Wait], progress: &str, summary: &str| {
             let generation = |(node, desired, _): &(&str, &str, bool)| NodeGeneration {
                 node: (*node).to_owned(),
@@ -283,13 +283,13 @@ mod tests {
             &[("n1", "remove", false), ("n2", "drain", true)],
             &[Wait::Drained],
             closing,
-            &format!("{closes}\n! down, and to give it back when there again: n2"),
+            &format!("{closes}\n! unreachable nodes will remove it when they return: n2"),
         );
         check(
             &[("n2", "drain", true)],
             &[Wait::Drained, Wait::Closed],
             closing,
-            "✓ web is deleted (0:02)\n! down, and to give it back when there again: n2",
+            "✓ web is deleted (0:02)\n! unreachable nodes will remove it when they return: n2",
         );
     }
 

@@ -45,14 +45,14 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     Ok(Exit::Done)
 }
 
-/// The certificate of each host. The rest of the description is of use without them, so a failure is only a note.
+/// Fetches the certificate of each host. The description is useful without them, so a failure only prints a note.
 async fn host_certificates(description: &AppDescription, globals: &GlobalArgs) -> Vec<HostCertificate> {
     let has_tls =
         |app: &&App| app.listen.iter().any(|listen| listen.starts_with("https") || listen.starts_with("tls"));
     let Some(app) = description.app.as_ref().filter(has_tls) else { return Vec::new() };
     let request = ListCertificatesRequest { app: app.name.clone(), ..Default::default() };
     cert::list(globals, request).await.map(|reply| reply.hosts).unwrap_or_else(|_| {
-        globals.output.note("failed to read the app's certificates; `flotilla cert list` says why");
+        globals.output.note("failed to read the app's certificates; run `flotilla cert list` for details");
         Vec::new()
     })
 }
@@ -86,7 +86,7 @@ fn render(description: &AppDescription, style: Style, zone: &jiff::tz::TimeZone)
                 follow::render_progress(rollout, style)
             ));
         }
-        // Says why the newest version is not the one that serves.
+        // Explain why the newest version is not the one that is serving.
         Some(Rollout { to, state, reason, .. })
             if !reason.is_empty() && state != "completed" && app.failed_apply.is_none() =>
         {
@@ -100,7 +100,7 @@ fn render(description: &AppDescription, style: Style, zone: &jiff::tz::TimeZone)
     parts.join("\n")
 }
 
-/// The targets of the spec, and what people have decided about some of them: `a:1, b:1; b:1 is drained`.
+/// Formats the spec's targets and any manual overrides: `a:1, b:1; b:1 is drained`.
 fn targets_summary(app: &App) -> String {
     let overrides = app.target_settings.iter().map(|setting| {
         let target = printable(&setting.target);
@@ -112,18 +112,18 @@ fn targets_summary(app: &App) -> String {
     [app.targets.join(", ")].into_iter().chain(overrides).collect::<Vec<_>>().join("; ")
 }
 
-/// How many nodes serve the app, and what a user has scaled it to: `1 of 3 serve; scaled to 2, until: flotilla app
+/// Formats how many nodes serve the app, and any manual scaling: `1 of 3 serve; scaled to 2; to undo: flotilla app
 /// scale web --auto`.
 fn nodes_summary(app: &App) -> String {
-    let serve = if app.unreported { "are asked to serve" } else { "serve" };
+    let serve = if app.unreported { "are assigned to serve" } else { "serve" };
     let nodes = format!("{} of {} {serve}", app.nodes_serving, app.nodes_placed);
     let to = match app.scaled_to {
         None => return nodes,
         Some(0) => "all nodes".to_owned(),
-        Some(count) if count > app.nodes_fit => format!("{count}, of which there are {}", app.nodes_fit),
+        Some(count) if count > app.nodes_fit => format!("{count} (only {} eligible)", app.nodes_fit),
         Some(count) => count.to_string(),
     };
-    format!("{nodes}; scaled to {to}, until: flotilla app scale {} --auto", app.name)
+    format!("{nodes}; scaled to {to}; to undo: flotilla app scale {} --auto", app.name)
 }
 
 fn render_nodes(nodes: &[NodeGeneration], style: Style) -> String {
@@ -150,7 +150,7 @@ fn render_nodes(nodes: &[NodeGeneration], style: Style) -> String {
         if node.repairs > 0 {
             let times = node.repairs;
             rendered +=
-                &format!("{} {}: what it served was put right {times}×\n", style.yellow("!"), node.node);
+                &format!("{} {}: configuration drift was repaired {times}×\n", style.yellow("!"), node.node);
         }
         for target in node.targets.iter().filter(|target| !target.detail.is_empty()) {
             rendered += &format!(
@@ -165,8 +165,8 @@ fn render_nodes(nodes: &[NodeGeneration], style: Style) -> String {
     rendered
 }
 
-/// Digest of the spec that the node really has, because what it was asked for is no proof. A ready or serving node gets
-/// ✓ if this is the spec it was asked for, else ✗.
+/// Formats the digest of the spec that the node reports, which may differ from the desired spec. A ready or serving
+/// node is marked ✓ if the two match, otherwise ✗.
 fn digest_cell(node: &NodeGeneration) -> String {
     let short = node.digest.get(..12).unwrap_or(&node.digest);
     match (short.is_empty(), node.digest_matches, node.readiness.as_str()) {
@@ -177,7 +177,7 @@ fn digest_cell(node: &NodeGeneration) -> String {
     }
 }
 
-/// Number of probes that pass, of all: `2/3 pass`.
+/// Formats passing probes out of all probes: `2/3 pass`.
 fn probes_cell(node: &NodeGeneration) -> String {
     if node.probes.is_empty() {
         return "-".to_owned();
@@ -186,7 +186,7 @@ fn probes_cell(node: &NodeGeneration) -> String {
     format!("{passing}/{} pass", node.probes.len())
 }
 
-/// Number of endpoints that take traffic, of all that the names of the targets resolved to: `2/3 up`.
+/// Formats available endpoints out of all endpoints that the targets resolved to: `2/3 up`.
 fn targets_cell(node: &NodeGeneration) -> String {
     if node.targets.is_empty() {
         return "-".to_owned();
@@ -255,13 +255,13 @@ generation  wanted 9, serving none
 listen      http:8080
 targets     a:1, b:1; b:1 is drained
 policy      p2c
-nodes       0 of 1 serve; scaled to 9, of which there are 1, until: flotilla app scale web --auto
+nodes       0 of 1 serve; scaled to 9 (only 1 eligible); to undo: flotilla app scale web --auto
 digest      0123456789ab
 
 NODE  GENERATION  ASKED    IS         DIGEST        PORTS  PINS  TARGETS  PROBES
 n1    9           prepare  preparing  0123456789ab  8080   0     1/2 up   0/1 pass
 ! n1: waiting for a target
-! n1: what it served was put right 1×
+! n1: configuration drift was repaired 1×
 ! n1: target b:1: connection refused
 ";
         assert_eq!(render(&description, Style::PLAIN, &jiff::tz::TimeZone::UTC), expected);

@@ -1,4 +1,4 @@
-//! What is shown of an app whose last apply failed: the version that is serving, and a warning.
+//! Output for an app whose last apply failed: the version that is serving, and a warning.
 
 use flotilla_api::v1::{App, AppDescription, HistoryEntry};
 
@@ -20,13 +20,13 @@ pub(crate) fn warn_of_failed_applies<'a>(output: &Output, apps: impl IntoIterato
     }
 }
 
-/// The version that serves and a note about it, if the newest version failed or was rolled back. `None` if the newest
-/// version serves or is on its way.
+/// Returns the serving version and an explanatory note if the newest version failed or was rolled back. Returns `None`
+/// if the newest version is serving or still rolling out.
 ///
 /// This is for nodes older than 0.3, which describe an app by its newest spec even if that failed.
 pub(super) fn serving_fallback(description: &AppDescription) -> Option<(&HistoryEntry, String)> {
     let app = description.app.as_ref()?;
-    // Versions that came back from a backup have no generation.
+    // Versions restored from a backup have no generation.
     let entry_of = |generation| {
         description.history.iter().find(|entry| generation != 0 && entry.generation == generation)
     };
@@ -36,8 +36,8 @@ pub(super) fn serving_fallback(description: &AppDescription) -> Option<(&History
         let (new, old, name) = (newest.version, serving.version, &app.name);
         let how = if newest.outcome == "failed" { "failed" } else { "was rolled back" };
         let note = format!(
-            "version {new} of {name} {how}: this is version {old}, which serves. The other: flotilla app get {name} \
-             --version {new}"
+            "version {new} of {name} {how}: showing version {old}, which is serving. For the newer one: \
+             flotilla app get {name} --version {new}"
         );
         (serving, note)
     })
@@ -57,7 +57,7 @@ mod tests {
             (&["completed", "rolled back"], 1, Some(1)),
             (&["completed", "rolled back", "failed"], 1, Some(1)),
             (&["completed", "rolled back", "completed"], 3, None),
-            // The first one failed, and nothing serves.
+            // The first version failed, so nothing is serving.
             (&["failed"], 0, None),
         ] {
             let entry = |(version, outcome): (u64, &&str)| HistoryEntry {

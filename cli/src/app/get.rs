@@ -1,4 +1,4 @@
-//! `flotilla app get`: the specs of apps, as they can be applied again.
+//! `flotilla app get`: prints app specs in a form that can be applied again.
 
 use anyhow::Context as _;
 use flotilla_api::v1::{App, AppDescription, ListAppsRequest};
@@ -13,10 +13,10 @@ use crate::{
     output::OutputArg,
 };
 
-/// Questions that are under way at the same time.
+/// Maximum number of describe requests in flight at once for `--all`.
 const CONCURRENT_REQUESTS_MAX: usize = 16;
 
-/// Print the spec of an app, or of all, as it can be applied again
+/// Print the spec of one app or of all apps, in a form that can be applied again
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla app get web > web.toml
@@ -27,10 +27,10 @@ const CONCURRENT_REQUESTS_MAX: usize = 16;
 pub(crate) struct Args {
     #[arg(required_unless_present = "all")]
     app: Option<String>,
-    /// Every app of the fleet, as one file
+    /// Print all apps of the fleet as one file
     #[arg(long, conflicts_with_all = ["app", "version"])]
     all: bool,
-    /// An earlier version, from `flotilla app history`
+    /// Print an earlier version, as listed by `flotilla app history`
     #[arg(long, value_name = "N")]
     version: Option<u64>,
 }
@@ -45,9 +45,9 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
             &entry.ok_or_else(|| no_such_version(&description, app, version))?.spec
         }
     };
-    let spec = || AppSpec::from_json(canonical).context("read the spec that the node sent");
+    let spec = || AppSpec::from_json(canonical).context("failed to parse the spec returned by the node");
     let text = match globals.output_arg {
-        // The spec itself and no envelope. `app apply` reads it like the others.
+        // The bare spec without the JSON envelope, so that `app apply` can read it like the other formats.
         OutputArg::Json => String::from_utf8_lossy(canonical).into_owned(),
         OutputArg::Yaml => to_yaml(&spec()?),
         OutputArg::Toml | OutputArg::Table | OutputArg::Wide | OutputArg::Short => to_toml(&spec()?),
@@ -56,7 +56,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     Ok(Exit::Done)
 }
 
-/// All that the fleet has, in the order of their names. One that is deleted meanwhile is left out.
+/// Prints the specs of all apps, sorted by name. An app that is deleted in the meantime is skipped.
 async fn print_all(globals: &GlobalArgs) -> Result<Exit, Failure> {
     let client = globals.client();
     let listed = client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await?;
@@ -66,7 +66,7 @@ async fn print_all(globals: &GlobalArgs) -> Result<Exit, Failure> {
     let parse_spec = async |described: Result<AppDescription, Failure>| match described {
         Ok(description) => {
             let spec = AppSpec::from_json(current_spec(globals, &description));
-            Ok(Some(spec.context("read a spec that the node sent")?))
+            Ok(Some(spec.context("failed to parse a spec returned by the node")?))
         }
         Err(failure) if failure.exit == Exit::NotFound => Ok::<_, Failure>(None),
         Err(failure) => Err(failure),
@@ -81,7 +81,7 @@ async fn print_all(globals: &GlobalArgs) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
-/// Prints specs as one file that `app apply` takes.
+/// Prints specs as one file that `app apply` accepts.
 pub(crate) fn print_file(specs: &[AppSpec], globals: &GlobalArgs) -> Result<(), Failure> {
     globals.output.print(&match globals.output_arg {
         OutputArg::Json => file_to_json(specs),
@@ -90,7 +90,7 @@ pub(crate) fn print_file(specs: &[AppSpec], globals: &GlobalArgs) -> Result<(), 
     })
 }
 
-/// The newest spec, or the serving one with a warning if the last apply failed.
+/// Returns the newest spec. If the last apply failed, prints a warning and returns the serving spec instead.
 fn current_spec<'a>(globals: &GlobalArgs, description: &'a AppDescription) -> &'a [u8] {
     if let Some(app) = description.app.as_ref().filter(|app| app.failed_apply.is_some()) {
         failed_apply::warn_of_failed_applies(&globals.output, [app]);
@@ -114,5 +114,5 @@ fn current_spec<'a>(globals: &GlobalArgs, description: &'a AppDescription) -> &'
 fn no_such_version(description: &AppDescription, app: &str, version: u64) -> Failure {
     let versions: Vec<String> = description.history.iter().map(|entry| entry.version.to_string()).collect();
     let message = format!("`{app}` has no version {version}");
-    Failure::new(Exit::NotFound, message).code("E0303").help(format!("there are: {}", versions.join(", ")))
+    Failure::new(Exit::NotFound, message).code("E0303").help(format!("versions: {}", versions.join(", ")))
 }

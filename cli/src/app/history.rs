@@ -18,7 +18,7 @@ use crate::{
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla app history web
-  flotilla app get web --version 11      the spec of one of them")]
+  flotilla app get web --version 11      print the spec of one version")]
 pub(crate) struct Args {
     /// Name of the app
     app: String,

@@ -56,12 +56,10 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     let exit = to_output(&reply).print(&globals.output)?;
     failed_apply::warn_of_failed_applies(&globals.output, &reply.apps);
     if unreported {
-        globals
-            .output
-            .note("no leader answers, so this is what the nodes are asked for, not what they report");
+        globals.output.note("no leader is reachable: showing the desired state, not what the nodes report");
     }
     if empty {
-        globals.output.note("no apps yet: `flotilla app apply -f FILE` makes one");
+        globals.output.note("no apps yet: create one with `flotilla app apply -f FILE`");
     }
     Ok(exit)
 }
@@ -93,7 +91,7 @@ fn rows(reply: &ListAppsReply, format: Format) -> (&'static [&'static str], Vec<
     (&COLUMNS[..column_count], reply.apps.iter().map(row).collect())
 }
 
-/// Nodes that serve the app, of those that have it, as `2/3`. While a user has scaled the app, that number follows.
+/// Formats serving nodes out of assigned nodes, as `2/3`, followed by the node count if the app was scaled manually.
 fn nodes_cell(app: &App) -> String {
     let nodes = format!("{}/{}", app.nodes_serving, app.nodes_placed);
     match app.scaled_to {
@@ -103,7 +101,7 @@ fn nodes_cell(app: &App) -> String {
     }
 }
 
-/// The first two targets and how many more there are; all of them in the wide table.
+/// Formats the first two targets and the number of remaining ones; the wide table shows all targets.
 fn targets_cell(targets: &[String], format: Format) -> String {
     match (targets, format) {
         ([first, second, rest @ ..], Format::Table) if !rest.is_empty() => {

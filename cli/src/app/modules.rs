@@ -1,4 +1,4 @@
-//! Brings the modules of filters to a fleet that has not got them yet.
+//! Uploads the WebAssembly filter modules that the fleet does not have yet.
 
 use std::sync::Arc;
 
@@ -11,11 +11,11 @@ use crate::{
     exit::{Exit, Failure},
 };
 
-/// How many answers may say that nothing more is there than before. Others may bring the same module, and a new leader may
-/// know less than the last one.
+/// Maximum number of responses that may report no upload progress. Stalls can be harmless: another client may be
+/// uploading the same module, and a new leader may have fewer bytes than the previous one.
 const STALLS_MAX: usize = 16;
 
-/// Returns when the fleet has all of them.
+/// Uploads the missing modules, and returns once the fleet has all of them.
 pub(crate) async fn upload(globals: &GlobalArgs, client: &Client, modules: &Modules) -> Result<(), Failure> {
     for (digest, code) in modules {
         upload_one(globals, client, *digest, code).await?;
@@ -23,7 +23,7 @@ pub(crate) async fn upload(globals: &GlobalArgs, client: &Client, modules: &Modu
     Ok(())
 }
 
-/// What a plan has to know of modules that nobody has brought yet.
+/// Returns the digest and size of each module, which a plan needs for modules that are not uploaded yet.
 pub(super) fn pending(modules: &Modules) -> Vec<ModuleToCome> {
     let to_pending = |(digest, code): (&ModuleDigest, &Arc<[u8]>)| ModuleToCome {
         module: digest.to_string(),
@@ -59,11 +59,11 @@ async fn upload_one(
         let next = put(offset, &code[offset..end]).await?;
         stalls += usize::from(next.stored <= reply.stored);
         if stalls > STALLS_MAX {
-            let message = format!("the fleet takes no more than {} bytes of module {digest}", next.stored);
+            let message = format!("upload of module {digest} stalled after {} bytes", next.stored);
             return Err(Failure::new(Exit::Failed, message).help("try again in a moment"));
         }
         reply = next;
     }
-    globals.output.note(format!("brought module {digest} ({} KiB)", code.len().div_ceil(1 << 10)));
+    globals.output.note(format!("uploaded module {digest} ({} KiB)", code.len().div_ceil(1 << 10)));
     Ok(())
 }

@@ -20,13 +20,13 @@ use crate::{
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla app plan -f web.toml
-  flotilla app plan -f apps/ --exit-code      10 when something would change (for scripts)
+  flotilla app plan -f apps/ --exit-code      exit with 10 if something would change (for scripts)
 
 Change classes:
   C0  swap: nothing closes      C3  bind a port      C4  close a port, after its drain
   new  first generation on the node      leave  the app leaves the node")]
 pub(crate) struct Args {
-    /// File (TOML, YAML or JSON), folder of files, or - for stdin; may be repeated
+    /// Spec file (TOML, YAML or JSON), directory of spec files, or - for stdin; may be repeated
     #[arg(short, long, value_name = "FILE|DIR|-", required = true)]
     file: Vec<String>,
     /// Exit with 10 when changes are pending
@@ -121,7 +121,7 @@ fn render_field(change: &FieldChange, width: usize, style: Style) -> String {
     }
 }
 
-/// One line for all nodes with the same change class and the same ports.
+/// Renders one line per group of nodes with the same change class and the same ports.
 fn render_nodes(plan: &AppPlan) -> Vec<String> {
     let mut groups: Vec<(&str, &[u32], Vec<&str>)> = Vec::new();
     for node in &plan.nodes {

@@ -13,7 +13,7 @@ use crate::{
     table::{self, number, or_dash, text},
 };
 
-/// List the ports of all nodes and the apps that have them
+/// List the ports of all nodes and the apps that own them
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla app ports
@@ -56,7 +56,7 @@ fn render(ports: &[PortAssignment], output: &Output) -> String {
     table::render(output.stdout, output.headers.then_some(&COLUMNS[..]), ports.iter().map(row).collect())
 }
 
-/// The protocol as `listen` in a spec has it: with TLS, `http` is `https` and `tcp` is `tls`.
+/// Returns the protocol as written in a spec's `listen`: with TLS, `http` becomes `https` and `tcp` becomes `tls`.
 fn protocol(port: &PortAssignment) -> String {
     match (port.protocol.as_str(), port.tls) {
         ("http", true) => "https".to_owned(),

@@ -1,4 +1,4 @@
-//! `flotilla app apply --prune`: deletes the apps that the folder does not have any more, after all others serve.
+//! `flotilla app apply --prune`: deletes the apps that are no longer in the directory, once all other apps are serving.
 
 use std::{
     collections::BTreeSet,
@@ -20,32 +20,35 @@ use crate::{
     json, spec_file,
 };
 
-/// The apps to delete, each at the version that was shown.
+/// The apps to delete, each at the version that was shown to the user.
 pub(super) struct PrunePlan {
     to_delete: Vec<App>,
-    /// Everything that would happen, as text for people.
+    /// Human-readable description of all planned changes.
     plan: String,
 }
 
-/// Checks that only whole folders are given: of a single file nobody can say that apps outside of it are not wanted.
+/// Checks that only complete directories are given: a single file does not imply that all other apps should be deleted.
 pub(crate) fn check_directories(given: &[String]) -> Result<(), Failure> {
     for name in given {
         let path = Path::new(name);
         if name == "-" || !path.is_dir() {
-            return Err(Failure::usage(format!("--prune is for whole folders, and {name} is none"))
-                .help("it deletes every app of the fleet that the folder does not have"));
+            return Err(Failure::usage(format!(
+                "--prune requires directories, but {name} is not a directory"
+            ))
+            .help("--prune deletes every app of the fleet that is not in the directory"));
         }
-        let nested = fs::read_dir(path).map_err(|err| Failure::usage(format!("read {name}: {err}")))?;
+        let nested =
+            fs::read_dir(path).map_err(|err| Failure::usage(format!("failed to read {name}: {err}")))?;
         for entry in nested {
-            let nested = entry.map_err(|err| Failure::usage(format!("read {name}: {err}")))?.path();
+            let nested = entry.map_err(|err| Failure::usage(format!("failed to read {name}: {err}")))?.path();
             let is_named = given.iter().any(|given| is_same_path(Path::new(given), &nested));
             let is_hidden = spec_file::is_hidden(&nested);
             if nested.is_dir() && !is_hidden && !is_named && spec_file::has_specs(&nested) {
                 let nested = nested.display();
                 return Err(Failure::usage(format!(
-                    "{nested} has specs, too, and folders in a folder are not read"
+                    "{nested} also contains specs, but subdirectories are not read"
                 ))
-                .help(format!("name it as well, or its apps would be deleted: -f {name} -f {nested}")));
+                .help(format!("pass it as well, or its apps would be deleted: -f {name} -f {nested}")));
             }
         }
     }
@@ -56,7 +59,7 @@ fn is_same_path(one: &Path, other: &Path) -> bool {
     one.canonicalize().is_ok_and(|one| other.canonicalize().is_ok_and(|other| one == other))
 }
 
-/// Finds out what would change and which apps would be deleted, and prints that for `dry_run`.
+/// Determines what would change and which apps would be deleted. Prints the plan if `dry_run` is set.
 pub(super) async fn plan(
     client: &Client,
     globals: &GlobalArgs,
@@ -69,13 +72,15 @@ pub(super) async fn plan(
     let should_delete =
         |app: &App| !app.is_out_of_scope && app.state != "deleting" && !desired.contains(app.name.as_str());
     let to_delete: Vec<App> = listed.apps.into_iter().filter(should_delete).collect();
-    let reply = plan::fetch(client, changes, &specs.modules).await.map_err(|failure| match to_delete.as_slice() {
-        // The port or the name of an app that is to go is free only when its last connection has had its time.
+    let reply = plan::fetch(client, changes, &specs.modules).await.map_err(|failure| {
+        match to_delete.as_slice() {
+        // The port or host name of a pruned app is released only after its last connection has drained.
         [first, ..] if failure.code.as_deref() == Some("E0201") => failure.help(format!(
-            "if it is one that the folder does not have any more, delete that first: flotilla app delete {} --wait=closed",
+            "if the conflicting app is to be pruned, delete it first: flotilla app delete {} --wait=closed",
             first.name
         )),
         _ => failure,
+    }
     })?;
     let text = |style| format!("{}\n{}", plan::render(&reply, style), render_deletions(&to_delete));
     if !dry_run {
@@ -100,7 +105,7 @@ pub(super) async fn plan(
 
 pub(crate) fn render_deletions(to_delete: &[App]) -> String {
     if to_delete.is_empty() {
-        return "No app is deleted: the folder has all of them.".to_owned();
+        return "No app is deleted: all of them are in the directory.".to_owned();
     }
     let line = |app: &App| {
         let nodes = plural(app.nodes_placed as usize, "node");
@@ -115,7 +120,7 @@ impl PrunePlan {
         self.to_delete.is_empty()
     }
 
-    /// Shows the plan, and asks before any app is deleted, unless `yes` is set.
+    /// Shows the plan and, unless `yes` is set, prompts for confirmation if any app would be deleted.
     pub(super) fn confirm(&self, globals: &GlobalArgs, yes: bool) -> Result<(), Failure> {
         if yes || self.is_empty() {
             globals.output.note(&self.plan);
@@ -124,8 +129,8 @@ impl PrunePlan {
         globals.output.eprint(&self.plan);
         let what = plural(self.to_delete.len(), "app");
         if !io::stdin().is_terminal() {
-            return Err(Failure::usage(format!("--prune would delete {what}, and nobody can be asked"))
-                .help("look with --dry-run; --yes does it without a question"));
+            return Err(Failure::usage(format!("--prune would delete {what}, but stdin is not a terminal"))
+                .help("preview with --dry-run, or pass --yes to skip the confirmation"));
         }
         eprintln!("Apply this, and delete {what}? [y/N]");
         let mut input = String::new();
@@ -145,7 +150,7 @@ impl PrunePlan {
     }
 }
 
-/// Deletes apps. Fails at the first one that somebody has changed meanwhile.
+/// Deletes apps. Fails at the first app that was modified in the meantime.
 pub(crate) async fn delete(
     to_delete: Vec<App>,
     client: &Client,
@@ -165,11 +170,11 @@ pub(crate) async fn delete(
             .await;
         match result {
             Ok(changed) => deleted.push(changed),
-            // Somebody else has deleted the app already.
+            // Another client has already deleted the app.
             Err(failure) if failure.exit == Exit::NotFound => continue,
             Err(failure) => return Err(failure),
         }
-        globals.output.note(format!("✓ {} is being deleted; its sessions may finish", app.name));
+        globals.output.note(format!("✓ {} is being deleted; its sessions are draining", app.name));
     }
     Ok(deleted)
 }
@@ -189,14 +194,14 @@ mod tests {
         fs::create_dir_all(home.path().join("apps/more")).unwrap();
         fs::write(home.path().join("apps/web.toml"), "").unwrap();
         assert_eq!(check(&["apps"]), Ok(()));
-        assert!(check(&["apps/web.toml"]).unwrap_err().contains("--prune is for whole folders"));
-        assert!(check(&["gone"]).unwrap_err().contains("--prune is for whole folders"));
+        assert!(check(&["apps/web.toml"]).unwrap_err().contains("--prune requires directories"));
+        assert!(check(&["gone"]).unwrap_err().contains("--prune requires directories"));
         assert!(check_directories(&["-".to_owned()]).is_err());
-        // The apps in the inner folder would be taken for deleted ones.
+        // The apps in the subdirectory would be mistaken for removed ones.
         fs::write(home.path().join("apps/more/mail.yaml"), "").unwrap();
-        assert!(check(&["apps"]).unwrap_err().contains("more has specs, too"));
+        assert!(check(&["apps"]).unwrap_err().contains("more also contains specs"));
         assert_eq!(check(&["apps", "apps/more"]), Ok(()));
-        // The files of a mounted ConfigMap are links into such a folder.
+        // The files of a mounted Kubernetes ConfigMap are symlinks into a hidden directory like this one.
         fs::rename(home.path().join("apps/more"), home.path().join("apps/..2026")).unwrap();
         assert_eq!(check(&["apps"]), Ok(()));
     }

@@ -14,8 +14,8 @@ use crate::{
 
 /// Roll an app back to an earlier version
 ///
-/// The earlier spec becomes a new version. It must be ready on every node first, but it skips canary steps and
-/// bakes, and needs no promotion.
+/// The earlier spec becomes a new version. It must first be ready on every node, but it skips canary steps and bake
+/// times, and needs no promotion.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla app rollback web             to the last version that completed
@@ -23,13 +23,13 @@ use crate::{
 pub(crate) struct Args {
     /// Name of the app
     app: String,
-    /// Version from `flotilla app history` to go back to [default: the last one that completed]
+    /// Version to roll back to, from `flotilla app history` [default: the last one that completed]
     #[arg(long, value_name = "N")]
     to: Option<u64>,
-    /// Refuse unless the app is at this version
+    /// Fail unless the app is at this version
     #[arg(long, value_name = "N")]
     if_version: Option<u64>,
-    /// Return when the change is accepted, before it serves
+    /// Return once the change is accepted, without waiting until it is serving
     #[arg(long)]
     no_wait: bool,
 }
@@ -50,7 +50,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         Err(failure) => return Err(with_suggestion(&client, &args.app, failure).await),
     };
     if args.no_wait {
-        let text = format!("✓ {}: version {} is on its way", changed.app, changed.version);
+        let text = format!("✓ {}: version {} is rolling out", changed.app, changed.version);
         globals.output.emit("AppChanged", || json::changed(&changed), |_| text)?;
         return Ok(Exit::Done);
     }

@@ -12,25 +12,25 @@ use crate::{
     json,
 };
 
-/// Set on how many nodes an app runs, whatever its spec says
+/// Set the number of nodes that an app runs on, overriding its spec
 ///
-/// The number holds for later versions of the app, too, until --auto takes it back. Nothing is rolled out: nodes get
-/// the generation that serves, or give it up.
+/// The override also applies to later versions of the app, until --auto removes it. There is no rollout: nodes start or
+/// stop serving the current generation.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla app scale web 3
   flotilla app scale web all
-  flotilla app scale web --auto         as its spec says, or as its load asks for")]
+  flotilla app scale web --auto         scale according to the spec or the load")]
 pub(crate) struct Args {
     /// Name of the app
     app: String,
-    /// Number of nodes, or `all` that match the placement of the app
+    /// Number of nodes, or `all` for every node that matches the app's placement
     #[arg(value_name = "N|all", value_parser = parse_replicas, required_unless_present = "auto", conflicts_with = "auto")]
     replicas: Option<u32>,
-    /// Return to what the spec says
+    /// Remove the override and scale according to the spec
     #[arg(long)]
     auto: bool,
-    /// Refuse unless the app is at this version
+    /// Fail unless the app is at this version
     #[arg(long, value_name = "N")]
     if_version: Option<u64>,
 }
@@ -50,8 +50,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         Ok(changed) => changed,
         Err(failure) => return Err(with_suggestion(&client, &args.app, failure).await),
     };
-    // Only the fleet knows how many nodes fit. The app has been scaled, even if the fleet does not answer this
-    // question.
+    // Only the cluster knows how many nodes are eligible. The app is already scaled, so ignore a failure of this request.
     let app = describe(&client, &args.app).await.ok().and_then(|description| description.app);
     let text = render(&changed, args.replicas, app.as_ref());
     let document = || {
@@ -71,26 +70,26 @@ fn render(changed: &AppChanged, replicas: Option<u32>, app: Option<&App>) -> Str
         Some(count) => format!("is scaled to {}", plural(count as usize, "node")),
     };
     let already = if changed.outcome() == Outcome::Unchanged { " already" } else { "" };
-    // A node of an older version does not report how many nodes fit: the number is 0 then.
+    // Older nodes do not report the number of eligible nodes, so it is 0.
     let eligible = app.map(|app| app.nodes_fit).filter(|eligible| *eligible > 0);
     let shortfall = match (replicas, eligible) {
         (Some(count), Some(eligible)) if count > eligible => {
             let only_eligible =
-                if eligible == 1 { "is only 1".to_owned() } else { format!("are only {eligible}") };
-            format!(", and there {only_eligible} for it: it takes further ones as they join")
+                if eligible == 1 { "only 1 is".to_owned() } else { format!("only {eligible} are") };
+            format!(", but {only_eligible} eligible: more are added as they join")
         }
         (_, _) => String::new(),
     };
     format!("✓ {name} {to}{already}{shortfall}; see: flotilla app ports {name}")
 }
 
-/// Reads `all` or a number of nodes. The protocol writes `all` as 0.
+/// Parses `all` or a number of nodes. The API encodes `all` as 0.
 fn parse_replicas(text: &str) -> Result<u32, String> {
     match text {
         "all" => Ok(0),
         _ => match text.parse() {
             Ok(count @ 1..=10_000) => Ok(count),
-            Ok(_) | Err(_) => Err("a number from 1 to 10000, or `all`".to_owned()),
+            Ok(_) | Err(_) => Err("expected a number from 1 to 10000, or `all`".to_owned()),
         },
     }
 }
@@ -110,9 +109,9 @@ mod tests {
             (
                 Some(9),
                 Some(app(1)),
-                "✓ web is scaled to 9 nodes, and there is only 1 for it: it takes further ones as they join; see",
+                "✓ web is scaled to 9 nodes, but only 1 is eligible: more are added as they join; see",
             ),
-            (Some(9), Some(app(3)), "✓ web is scaled to 9 nodes, and there are only 3 for it"),
+            (Some(9), Some(app(3)), "✓ web is scaled to 9 nodes, but only 3 are eligible"),
             (Some(0), Some(app(3)), "✓ web is scaled to all nodes that match its placement; see"),
             (None, Some(app(3)), "✓ web is scaled by its spec again; see"),
         ] {

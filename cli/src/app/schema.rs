@@ -1,4 +1,4 @@
-//! `flotilla app schema`: what an app spec may say.
+//! `flotilla app schema`: prints the reference of the app spec format.
 
 use std::{fs, path::PathBuf};
 
@@ -13,14 +13,14 @@ use crate::{
 pub(crate) mod annotated;
 mod json;
 
-/// Print a spec with every field, its default and what it is for
+/// Print an annotated spec with every field, its default and its purpose
 ///
-/// The output is a valid, small spec as it is: every field that may be left out is in a comment. With `-o json` it
-/// is a JSON Schema, for completion in editors.
+/// The output is a valid minimal spec: all optional fields are commented out. With `-o json` it is a JSON Schema, for
+/// completion in editors.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla app schema | less
-  flotilla app schema --file web.toml     to begin with
+  flotilla app schema --file web.toml     start a new spec
   flotilla app schema -o json > flotilla.schema.json")]
 pub(crate) struct Args {
     /// Write to this file instead of stdout; fails if the file exists
@@ -39,7 +39,8 @@ pub(crate) fn run(args: &Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     };
     let created =
         fs::File::create_new(path).and_then(|mut file| std::io::Write::write_all(&mut file, text.as_bytes()));
-    created.map_err(|err| Failure::new(Exit::Failed, format!("write {}: {err}", path.display())))?;
+    created
+        .map_err(|err| Failure::new(Exit::Failed, format!("failed to write {}: {err}", path.display())))?;
     globals.output.note(format!("wrote {}", path.display()));
     Ok(Exit::Done)
 }

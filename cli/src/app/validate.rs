@@ -1,4 +1,4 @@
-//! `flotilla app validate`: checks specs without asking a fleet.
+//! `flotilla app validate`: validates specs offline.
 
 use flotilla_spec::{AppSpec, CheckKind, Listen};
 use serde_json::{Value, json};
@@ -11,16 +11,16 @@ use crate::{
     table::{self, number, text},
 };
 
-/// Check specs without asking the fleet
+/// Validate specs without contacting the fleet
 ///
-/// Finds all mistakes in the files themselves. Only the fleet knows whether a port is free and whether a node fits:
-/// `flotilla app plan` asks it.
+/// Reports all errors in the files themselves. Checking whether a port is free or a node is eligible requires the
+/// fleet: use `flotilla app plan` for that.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla app validate -f web.toml
-  flotilla app validate -f apps/ -o json      mistakes as JSON on stderr, exit code 2")]
+  flotilla app validate -f apps/ -o json      errors as JSON on stderr, exit code 2")]
 pub(crate) struct Args {
-    /// File (TOML, YAML or JSON), folder of files, or - for stdin; may be repeated
+    /// Spec file (TOML, YAML or JSON), directory of spec files, or - for stdin; may be repeated
     #[arg(short, long, value_name = "FILE|DIR|-", required = true)]
     file: Vec<String>,
 }

@@ -14,9 +14,9 @@ use crate::{
     json,
 };
 
-/// How long to wait until the leader has reached a new balancer, which may be starting.
+/// How long to wait for the leader to reach a new balancer, which may still be starting.
 const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(3);
-/// Pause between two checks of a new balancer.
+/// Interval between status polls of a new balancer.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Subcommand)]
@@ -32,10 +32,10 @@ pub(crate) enum AddCommand {
 struct CommonArgs {
     /// Name of the balancer in the fleet: a-z, 0-9 and `-`
     name: String,
-    /// App that the balancer is told about; may be repeated [default: all apps, later ones too]
+    /// App to sync to the balancer; may be repeated [default: all apps, including future ones]
     #[arg(long = "app", value_name = "APP")]
     apps: Vec<String>,
-    /// Shortest time between two changes, such as 5s
+    /// Minimum interval between two updates, such as 5s
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     min_interval: Option<Duration>,
     /// Change the settings of the existing balancer with this name
@@ -43,15 +43,15 @@ struct CommonArgs {
     replace: bool,
 }
 
-/// HAProxy, over its runtime API
+/// HAProxy, through its runtime API
 ///
-/// The leader tells HAProxy within milliseconds where each app serves, and again after a reload. HAProxy needs a
-/// backend for each port of an app. In it, the fleet manages the servers whose names begin with the prefix, and leaves
-/// all others alone. It uses slots, which a `server-template` of the configuration makes, and adds servers at run time
-/// when no slot is free.
+/// The leader pushes the nodes that serve each app to HAProxy within milliseconds, and again after a reload. HAProxy
+/// needs one backend per app port. In each backend, the fleet manages the servers whose names start with the prefix and
+/// leaves all others alone. It fills the slots defined by a `server-template` in the configuration, and adds servers at
+/// run time when no slot is free.
 ///
-/// HAProxy needs a `stats socket ipv4@ADDRESS:PORT level admin` in a network that only the nodes reach.
-/// deploy/load-balancer has a whole file to start from.
+/// HAProxy needs a `stats socket ipv4@ADDRESS:PORT level admin` on a network that only the nodes can reach. See
+/// deploy/load-balancer for a complete example configuration.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla balancer add haproxy edge --address 10.0.0.9:9999 --app web
@@ -62,26 +62,26 @@ pub(crate) struct Haproxy {
     /// The `stats socket` of HAProxy: HOST:PORT, or a path, which needs --node
     #[arg(long, value_name = "ADDRESS")]
     address: String,
-    /// Node that talks to HAProxy [default: the leader, whichever node that is]
+    /// Node that connects to HAProxy [default: the current leader]
     #[arg(long)]
     node: Option<String>,
-    /// Names of the backends; {app} is the app, and APP-PORT for its second and later ports
+    /// Template for backend names; {app} expands to the app name, or to APP-PORT for its second and later ports
     #[arg(long, default_value = "{app}", value_name = "TEMPLATE")]
     backend: String,
-    /// Beginning of the names of the fleet's servers
+    /// Name prefix of the servers that the fleet manages
     #[arg(long, default_value = "flotilla")]
     prefix: String,
-    /// Settings of servers that are added at run time; send-proxy-v2 is added where the app takes PROXY headers, unless
-    /// they say no-send-proxy-v2
+    /// Options for servers that are added at run time; send-proxy-v2 is appended if the app accepts the PROXY protocol,
+    /// unless the options include no-send-proxy-v2
     #[arg(long, default_value = "check inter 1s fall 2 rise 2", allow_hyphen_values = true)]
     options: String,
 }
 
 /// Envoy proxies, which subscribe to endpoints over gRPC
 ///
-/// Every node becomes an xDS server on the port, at the address of its cluster port, without TLS: ADS and EDS, state of
-/// the world and incremental. The `service_name` of an EDS cluster is the app, and APP-PORT for its second and later
-/// ports.
+/// Every node runs an xDS server without TLS on this port, at the same address as its cluster port. It supports ADS and
+/// EDS, both state-of-the-world and incremental. The `service_name` of an EDS cluster is the app name, or APP-PORT for
+/// its second and later ports.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla balancer add envoy mesh --port 7403
@@ -89,20 +89,21 @@ pub(crate) struct Haproxy {
 pub(crate) struct Envoy {
     #[command(flatten)]
     common: CommonArgs,
-    /// Port that each node opens for the Envoys
+    /// xDS port that each node opens for Envoy
     #[arg(long)]
     port: u16,
-    /// HOST:PORT of an Envoy's admin interface, to see what it really has; may be repeated [default: believe what the
-    /// Envoy acknowledges]
+    /// HOST:PORT of an Envoy admin interface, used to verify its actual endpoints; may be repeated [default: trust
+    /// Envoy's acknowledgements]
     #[arg(long, value_name = "ADDRESS")]
     admin: Vec<String>,
 }
 
-/// nginx with its stream module, on the machine of a node
+/// nginx with the stream module, on the same machine as a node
 ///
-/// The node writes a file with the upstreams, has nginx test it, reloads nginx and waits for the new workers. The
-/// section `[nginx]` of its node.toml says where the file and the program are, and deploy/load-balancer which rights the
-/// node needs. For an nginx elsewhere see `flotilla lb export`.
+/// The node writes the upstreams to a file, has nginx test the configuration, reloads nginx and waits for the new
+/// workers. The `[nginx]` section of its node.toml sets the paths of the file and of the nginx binary;
+/// deploy/load-balancer lists the permissions that the node needs. For nginx on another machine, see `flotilla lb
+/// export`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla balancer add nginx local --node n1 --min-interval 5s")]
@@ -114,11 +115,11 @@ pub(crate) struct Nginx {
     node: String,
 }
 
-/// HAProxy's agent checks, answered on one port of each node
+/// HAProxy agent checks, served on one port of each node
 ///
-/// HAProxy asks each node for the state of an app, by `agent-check agent-port PORT agent-send "APP\n"` behind the
-/// server, and is told to use the node, to drain it, or to take it out. With a single --app HAProxy need not send its
-/// name.
+/// With `agent-check agent-port PORT agent-send "APP\n"` on the server line, HAProxy polls each node for the state of
+/// an app. The response marks the node as up, draining or down. With a single --app, HAProxy does not need to send the
+/// app name.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla balancer add agent-check edge-agents --port 7402")]
@@ -130,9 +131,9 @@ pub(crate) struct AgentCheck {
     port: u16,
 }
 
-/// A port of each node that is open while an app serves there, for balancers that check TCP ports
+/// A port on each node that is open while the node serves an app, for balancers with TCP health checks
 ///
-/// The balancer must be able to check another TCP port than the one that it forwards to.
+/// The balancer must support a health check port that differs from the port that it forwards to.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla balancer add tcp-check web-check --port 7410 --app web --closes-on-drain")]
@@ -142,8 +143,8 @@ pub(crate) struct TcpCheck {
     /// Port that each node opens for the checks
     #[arg(long)]
     port: u16,
-    /// Close the port as soon as the node drains, not only when it stops serving; leave this out for balancers that
-    /// reset the sessions of a target whose check fails
+    /// Close the port as soon as the node starts draining, not only when it stops serving; omit this for balancers that
+    /// reset existing sessions when a health check fails
     #[arg(long)]
     closes_on_drain: bool,
 }
@@ -188,19 +189,20 @@ pub(crate) async fn run(command: AddCommand, globals: &GlobalArgs) -> Result<Exi
         "BalancerAdded",
         || json::balancer(&balancer),
         |style| match &reason {
-            None => format!("{} balancer {} is told where apps serve", style.green("✓"), balancer.name),
+            None => format!("{} balancer {} was added and is kept in sync", style.green("✓"), balancer.name),
             Some(reason) => format!(
-                "{} balancer {} is told where apps serve as soon as it can be reached: {reason}",
+                "{} balancer {} was added and will be synced once it is reachable: {reason}",
                 style.yellow("!"),
                 balancer.name
             ),
         },
     )?;
-    globals.output.note(format!("See how it is with:  flotilla balancer describe {}", balancer.name));
+    globals.output.note(format!("Check its status with:  flotilla balancer describe {}", balancer.name));
     Ok(Exit::Done)
 }
 
-/// Status of the balancer once the leader has reached it, or has tried for a while; `None` if no node can say.
+/// Polls the balancer's status until the leader has reached it or `FIRST_SYNC_TIMEOUT` has passed. Returns `None` if
+/// the status cannot be fetched.
 async fn wait_for_first_sync(client: &Client, name: &str) -> Option<BalancerStatus> {
     let deadline = Instant::now() + FIRST_SYNC_TIMEOUT;
     loop {

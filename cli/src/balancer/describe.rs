@@ -14,7 +14,7 @@ use crate::{
     table::{self, or_dash, state, text},
 };
 
-/// Show which servers a load balancer should have, and which it was seen to have
+/// Show the desired and the observed servers of a load balancer
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla balancer describe edge")]
@@ -31,7 +31,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     let Some(status) = all.iter().find(has_name) else {
         return Err(Failure::new(Exit::NotFound, format!("there is no balancer `{}`", args.name))
             .code("E0320")
-            .help("`flotilla balancer list` shows what there is"));
+            .help("`flotilla balancer list` lists the balancers"));
     };
     globals.output.emit("Balancer", || json::balancer_status(status), |_| render(status, &globals.output))?;
     Ok(Exit::Done)
@@ -43,7 +43,7 @@ fn render(status: &BalancerStatus, output: &Output) -> String {
     let mut out =
         format!("{}   {}   {apps}   {}\n", balancer.name, format_kind(balancer.kind.as_ref()), status.state);
     if let Some(ms) = status.observed_age_ms {
-        let _infallible = writeln!(out, "seen {} ago, {} changes by this leader", age(ms), status.pushes);
+        let _infallible = writeln!(out, "observed {} ago, {} updates by this leader", age(ms), status.pushes);
     }
     for problem in problems(status) {
         let _infallible = writeln!(out, "! {problem}");

@@ -14,11 +14,11 @@ use crate::{
     watch::{CommandOutput, watch},
 };
 
-/// List the load balancers that are told where apps serve, and whether they are up to date
+/// List the external load balancers and whether they are in sync
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla balancer list
-  flotilla balancer list -o wide           with what is wrong, in full
+  flotilla balancer list -o wide           show all problems in full
   flotilla balancer list --watch")]
 pub(crate) struct Args {
     /// Keep running and show every change
@@ -44,7 +44,7 @@ pub(super) async fn fetch_balancers(client: &Client) -> Result<Vec<BalancerStatu
     Ok(client.read(call).await?.balancers)
 }
 
-/// Kind of a balancer and where it is, such as `haproxy 10.0.0.9:9999`.
+/// Formats the kind and location of a balancer, such as `haproxy 10.0.0.9:9999`.
 pub(super) fn format_kind(kind: Option<&Kind>) -> String {
     match kind {
         Some(Kind::Haproxy(haproxy)) => format!("haproxy {}", haproxy.address),
@@ -86,8 +86,7 @@ fn render(balancers: &[BalancerStatus], output: &Output) -> String {
     table::render(output.stdout, output.headers.then_some(&COLUMNS[..]), balancers.iter().map(row).collect())
 }
 
-/// The problems of a balancer, each in one line, so that nobody has to look further to know why its state is not "in
-/// sync".
+/// Returns the problems of a balancer, one line each, which explain why its state is not "in sync".
 pub(super) fn problems(status: &BalancerStatus) -> Vec<String> {
     let reported =
         status.problems.iter().map(|problem| problem.split_whitespace().collect::<Vec<_>>().join(" "));

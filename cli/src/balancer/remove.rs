@@ -9,9 +9,9 @@ use crate::{
     exit::{Exit, Failure},
 };
 
-/// Stop telling a load balancer where apps serve
+/// Stop syncing a load balancer
 ///
-/// The balancer keeps the servers that it has. Take them out of it first if it shall not send anything to the nodes.
+/// The balancer keeps its current servers. If it should stop sending traffic to the nodes, remove those servers first.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla balancer remove edge")]
@@ -33,7 +33,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         || json!({ "name": args.name }),
         |style| {
             format!(
-                "{} balancer {} is told nothing any more; it keeps what it has",
+                "{} balancer {} is no longer synced; it keeps its current servers",
                 style.green("✓"),
                 args.name
             )

@@ -1,4 +1,4 @@
-//! The address to connect to: what was typed, and the socket addresses it stands for.
+//! Parses the address to connect to, and resolves it to socket addresses.
 
 use std::{
     fmt,
@@ -11,10 +11,10 @@ use crate::exit::{Exit, Failure};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Address {
-    /// A name or an IP address; an IPv6 address has no brackets here.
+    /// Host name or IP address; an IPv6 address is stored without brackets.
     host: String,
     port: u16,
-    /// Path of the URL; `None` when only a host and a port were typed.
+    /// Path of the URL; `None` if only a host and a port were given.
     pub(super) path: Option<String>,
 }
 
@@ -44,21 +44,21 @@ impl Address {
                 (host, port.parse().map_err(|_| format!("`{port}` is not a port (1 to 65535)"))?)
             }
             _ if path.is_some() => (authority, 80),
-            _ => return Err("it has no port: write host:port or [v6]:port".to_owned()),
+            _ => return Err("missing port: expected host:port or [v6]:port".to_owned()),
         };
         let is_bracketed = host.starts_with('[') && host.ends_with(']');
         let host = if is_bracketed { &host[1..host.len() - 1] } else { host };
         match host {
-            "" => Err("it has no host".to_owned()),
+            "" => Err("missing host".to_owned()),
             host if host.contains(':') && !is_bracketed => {
-                Err("an IPv6 address stands in brackets: [v6]:port".to_owned())
+                Err("an IPv6 address must be enclosed in brackets: [v6]:port".to_owned())
             }
             _ if port == 0 => Err("`0` is not a port (1 to 65535)".to_owned()),
             host => Ok(Self { host: host.to_owned(), port, path }),
         }
     }
 
-    /// Host and port, as in the `Host` field of a request.
+    /// Host and port, as in the `Host` header of a request.
     pub(super) fn authority(&self) -> String {
         match self.host.contains(':') {
             true => format!("[{}]:{}", self.host, self.port),
@@ -66,11 +66,11 @@ impl Address {
         }
     }
 
-    /// Looks up the socket addresses of the given family, in the order of the resolver; at least one.
+    /// Resolves the host to socket addresses of the given family, in the resolver's order. Fails if there are none.
     pub(super) async fn resolve(&self, family: Family) -> Result<Vec<SocketAddr>, Failure> {
-        let found = lookup_host((self.host.as_str(), self.port))
-            .await
-            .map_err(|error| Failure::new(Exit::Unreachable, format!("resolve {}: {error}", self.host)))?;
+        let found = lookup_host((self.host.as_str(), self.port)).await.map_err(|error| {
+            Failure::new(Exit::Unreachable, format!("failed to resolve {}: {error}", self.host))
+        })?;
         let found: Vec<_> = found.filter(|address| family.includes(address.ip())).collect();
         match found.is_empty() {
             false => Ok(found),

@@ -1,4 +1,4 @@
-//! One connection, and one exchange on it: a payload that comes back, or an HTTP request.
+//! A client connection and a single exchange on it: an echoed payload or an HTTP request.
 
 use std::{io, net::SocketAddr, pin::pin};
 
@@ -18,7 +18,7 @@ use tokio::{
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Protocol {
-    /// Sends bytes that the target echoes. With a payload of 0 bytes, only the name of the target is asked for.
+    /// Sends bytes that the target echoes. With a payload of 0 bytes, only requests the target's name.
     Echo {
         payload_bytes: u32,
         is_identifying: bool,
@@ -40,10 +40,10 @@ pub(super) enum ErrorClass {
     Refused,
     Reset,
     Timeout,
-    /// The connection ended in the middle of the answer.
+    /// The connection closed before the response was complete.
     Truncated,
     BadStatus,
-    /// Other bytes came back than were sent.
+    /// The echoed bytes differ from those that were sent.
     Mismatch,
     Other,
 }
@@ -60,9 +60,9 @@ pub(super) enum Connection {
     Http { sender: SendRequest<Full<Bytes>>, http: Http, _driver: JoinSet<()> },
 }
 
-/// The line that asks a target for its name.
+/// The line that requests a target's name.
 const WHOAMI_LINE: &str = "whoami\n";
-/// Longest name that is read, in bytes. A name is a short word; a target that sends more is not answering the question.
+/// Maximum length of a target name in bytes. Names are short, so anything longer is not a valid `whoami` response.
 const NAME_BYTES_MAX: u64 = 256;
 
 impl Connection {
@@ -81,15 +81,15 @@ impl Connection {
                     .await
                     .map_err(|error| ExchangeError::hyper("connect", &error))?;
                 let mut driver = JoinSet::new();
-                // An error of the connection is also reported to the request that waits on it.
+                // A connection error is also reported to the pending request, so it can be ignored here.
                 driver.spawn(async move { drop(connection.await) });
                 Ok(Self::Http { sender, http: http.clone(), _driver: driver })
             }
         }
     }
 
-    /// Asks for the name of the target before the first payload, so that the time for it is not counted into an
-    /// exchange. Without a payload this does nothing, because the question itself is the exchange.
+    /// Requests the target's name before the first payload, so that this round trip does not count towards an
+    /// exchange's latency. Does nothing without a payload, because then the `whoami` request is the exchange.
     pub(super) async fn identify_target(&mut self) -> Result<(), ExchangeError> {
         match self {
             Self::Echo { stream, payload_bytes: 1.., is_identifying: true, target } => {
@@ -100,8 +100,8 @@ impl Connection {
         }
     }
 
-    /// Makes one exchange and returns the name of the target that answered, when it is known. `seed` makes each payload
-    /// another one than the last, so that a late answer to the last one is not taken for an answer to this.
+    /// Performs one exchange and returns the name of the responding target, if known. `seed` makes each payload unique,
+    /// so that a late echo of the previous payload is not mistaken for this one.
     pub(super) async fn exchange(&mut self, seed: u64) -> Result<Option<String>, ExchangeError> {
         match self {
             Self::Echo { stream, payload_bytes: 0, .. } => identify(stream).await,
@@ -113,7 +113,7 @@ impl Connection {
         }
     }
 
-    /// Whether the server has said that it will take no further request.
+    /// Whether the HTTP connection can take no further requests, for example after `Connection: close`.
     pub(super) async fn is_closed(&mut self) -> bool {
         match self {
             Self::Echo { .. } => false,
@@ -136,14 +136,14 @@ async fn connect(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
     Err(last)
 }
 
-/// Asks the target for its name. `None` when it sends the question back, as an echo server does.
+/// Requests the target's name. Returns `None` if the target just echoes the `whoami` line.
 async fn identify(stream: &mut BufReader<TcpStream>) -> Result<Option<String>, ExchangeError> {
     let whoami_error = |error: io::Error| ExchangeError::io("whoami", &error);
     stream.write_all(WHOAMI_LINE.as_bytes()).await.map_err(whoami_error)?;
     let mut line = Vec::new();
     stream.take(NAME_BYTES_MAX).read_until(b'\n', &mut line).await.map_err(whoami_error)?;
     if !line.ends_with(b"\n") {
-        let detail = format!("whoami: {} bytes and no line came back", line.len());
+        let detail = format!("whoami: received {} bytes without a line break", line.len());
         return Err(ExchangeError { class: ErrorClass::Truncated, detail });
     }
     let name = String::from_utf8_lossy(&line);
@@ -151,8 +151,8 @@ async fn identify(stream: &mut BufReader<TcpStream>) -> Result<Option<String>, E
     Ok((name != WHOAMI_LINE.trim() && !name.is_empty()).then(|| name.to_owned()))
 }
 
-/// Sends a payload and checks that it comes back. Sends and receives at the same time, because a payload that fits in
-/// no buffer would otherwise wait for itself.
+/// Sends a payload and verifies the echo. Sends and receives concurrently, because a payload larger than the socket
+/// buffers would otherwise deadlock.
 async fn echo(stream: &mut BufReader<TcpStream>, payload: &[u8]) -> Result<(), ExchangeError> {
     let (mut reader, mut writer) = tokio::io::split(stream);
     let send = async {
@@ -171,14 +171,14 @@ async fn echo(stream: &mut BufReader<TcpStream>, payload: &[u8]) -> Result<(), E
                 return Err(ExchangeError { class: ErrorClass::Truncated, detail });
             }
             if chunk[..count] != payload[received..received + count] {
-                let detail = format!("other bytes than sent, from byte {received} on");
+                let detail = format!("echo differs from the payload at or after byte {received}");
                 return Err(ExchangeError { class: ErrorClass::Mismatch, detail });
             }
             received += count;
         }
         Ok(())
     };
-    // When sending fails, what arrived tells more, so receiving goes on. When receiving fails, the rest is not sent.
+    // If sending fails, keep receiving, since the receive error is more informative. If receiving fails, stop sending.
     let mut send = pin!(send);
     let mut receive = pin!(receive);
     tokio::select! {
@@ -207,7 +207,7 @@ async fn request(
     let response =
         sender.send_request(request).await.map_err(|error| ExchangeError::hyper("request", &error))?;
     let (head, mut body) = response.into_parts();
-    // The body is read to its end, because one that breaks off is a failure, too.
+    // Read the whole body, because a truncated body is also a failure.
     while let Some(frame) = body.frame().await {
         drop(frame.map_err(|error| ExchangeError::hyper("response", &error))?);
     }
@@ -221,8 +221,8 @@ async fn request(
     Ok(name.and_then(|name| name.to_str().ok()).map(str::to_owned))
 }
 
-/// A payload of printable characters that ends with its only line break: a target that reads lines sees all of it, and
-/// never the line `whoami`.
+/// Generates a payload of printable characters whose only line break is at the end, so that a line-based target reads
+/// all of it and never sees the line `whoami`.
 fn payload(seed: u64, bytes: u32) -> Vec<u8> {
     const ALPHABET: &[u8; 32] = b"0123456789ABCDEFGHIJKLMNOPQRSTUV";
     let mut state = seed;
@@ -230,7 +230,7 @@ fn payload(seed: u64, bytes: u32) -> Vec<u8> {
         .map(|_| {
             // Knuth's linear congruential generator for 64 bits (MMIX); its high bits are the random ones.
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            ALPHABET[usize::try_from(state >> 59).expect("five bits")]
+            ALPHABET[usize::try_from(state >> 59).expect("five bits fit in usize")]
         })
         .collect();
     payload.push(b'\n');
@@ -241,7 +241,7 @@ impl ExchangeError {
     pub(super) fn timeout(after: std::time::Duration) -> Self {
         Self {
             class: ErrorClass::Timeout,
-            detail: format!("no answer within {}", humantime::format_duration(after)),
+            detail: format!("no response within {}", humantime::format_duration(after)),
         }
     }
 

@@ -1,4 +1,4 @@
-//! Counts times in little memory, however many there are: to a microsecond, and to 0.1 % above a millisecond.
+//! A compact latency histogram. Its resolution is one microsecond, or 0.1 % above one millisecond.
 
 use std::time::Duration;
 
@@ -9,18 +9,18 @@ pub(super) struct Histogram(Counts<u64>);
 
 impl Default for Histogram {
     fn default() -> Self {
-        Self(Counts::new(3).expect("three digits are allowed"))
+        Self(Counts::new(3).expect("three significant digits are supported"))
     }
 }
 
 impl Histogram {
     pub(super) fn record(&mut self, time: Duration) {
         let micros = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-        self.0.record(micros).expect("it grows with what it counts");
+        self.0.record(micros).expect("the histogram resizes automatically");
     }
 
     pub(super) fn merge(&mut self, other: &Self) {
-        self.0.add(&other.0).expect("it grows with what it counts");
+        self.0.add(&other.0).expect("the histogram resizes automatically");
     }
 
     pub(super) fn count(&self) -> u64 {
@@ -35,7 +35,7 @@ impl Histogram {
         Duration::from_micros(self.0.max())
     }
 
-    /// The time that `percent` of all times do not exceed.
+    /// Returns the latency that `percent` percent of the samples do not exceed.
     pub(super) fn percentile(&self, percent: u32) -> Duration {
         Duration::from_micros(self.0.value_at_percentile(percent.into()))
     }

@@ -1,4 +1,4 @@
-//! Runs clients at the same time until they have done enough, and counts what happened.
+//! Runs concurrent clients until a limit is reached, and collects their statistics.
 
 use std::{cell::Cell, collections::BTreeMap, net::SocketAddr, rc::Rc, time::Duration};
 
@@ -13,41 +13,41 @@ use super::{
     histogram::Histogram,
 };
 
-/// What the clients do, how many there are, and when they end.
+/// Parameters of a load test: what the clients send, how many there are, and when they stop.
 #[derive(Clone, Debug)]
 pub(super) struct Load {
     pub(super) addresses: Vec<SocketAddr>,
     pub(super) protocol: Protocol,
     /// Number of clients. Each has one connection at a time.
     pub(super) connections: u32,
-    /// Number of exchanges of all clients together; `None` = no limit.
+    /// Total number of exchanges across all clients; `None` = no limit.
     pub(super) exchanges: Option<u64>,
     /// How long the load runs; `None` = no limit.
     pub(super) duration: Option<Duration>,
-    /// Exchanges per second of all clients together; `None` = as many as possible.
+    /// Total exchanges per second across all clients; `None` = as many as possible.
     pub(super) rate: Option<u32>,
-    /// Whether every exchange has a new connection.
+    /// Whether every exchange uses a new connection.
     pub(super) is_reconnecting: bool,
-    /// How long it may take to connect, and how long one exchange may take.
+    /// Timeout for connecting, and for each exchange.
     pub(super) timeout: Duration,
 }
 
-/// The counts of one client, or of all.
+/// Statistics of one client, or of all clients combined.
 #[derive(Debug, Default)]
 pub(super) struct LoadStats {
     pub(super) elapsed: Duration,
     pub(super) succeeded: u64,
-    /// How long it took until a connection stood.
+    /// Time to establish a connection.
     pub(super) connect_latency: Histogram,
-    /// How long exchanges took, from the first byte sent to the last received; at a given rate from when the exchange
-    /// was due.
+    /// Exchange latency, from the first byte sent to the last byte received. With a fixed rate, it is measured from the
+    /// scheduled start.
     pub(super) exchange_latency: Histogram,
-    /// Number of exchanges by the name of the target that answered. Those whose target is not known are left out.
+    /// Number of exchanges per target name. Exchanges with an unidentified target are not counted.
     pub(super) targets: BTreeMap<String, u64>,
     pub(super) errors: BTreeMap<ErrorClass, ErrorStats>,
 }
 
-/// The failures of one class.
+/// Count and first message of the errors in one class.
 #[derive(Debug, Default)]
 pub(super) struct ErrorStats {
     pub(super) count: u64,
@@ -55,10 +55,10 @@ pub(super) struct ErrorStats {
     pub(super) example: String,
 }
 
-/// Most names of targets that are counted. Real names are few; so many are made up by a target.
+/// Maximum number of distinct target names to count. Only a target that makes up names reaches this limit.
 const TARGETS_MAX: usize = 10_000;
 
-/// Runs a load. It ends when there were enough exchanges, when the time is over, or soon after `stop`.
+/// Runs a load until the exchange count or the duration is reached, or until shortly after `stop` is cancelled.
 pub(super) async fn run(load: Load, stop: CancellationToken) -> LoadStats {
     let start = Instant::now();
     let load = Rc::new(load);
@@ -69,7 +69,7 @@ pub(super) async fn run(load: Load, stop: CancellationToken) -> LoadStats {
             clients.spawn_local(run_client(Rc::clone(&load), Rc::clone(&next_exchange), start, stop.clone()))
         })
         .collect();
-    // An exchange that is under way at the end is dropped.
+    // Exchanges that are still in flight at the deadline are dropped.
     let end = load.duration.map(|duration| start + duration);
     let timer = async {
         match end {
@@ -90,7 +90,7 @@ pub(super) async fn run(load: Load, stop: CancellationToken) -> LoadStats {
     };
     clients
         .run_until(async {
-            // Both arms live to the end of the select: the second only ever asks the first to finish.
+            // Both arms live until the select ends: the second never completes, it only signals the clients to stop.
             tokio::select! {
                 () = collect_stats => {}
                 () = stop_at_deadline => {}
@@ -111,7 +111,7 @@ async fn run_client(
     let mut connection = None;
     while let Some(number) = claim_exchange(&load, &next_exchange) {
         let due = load.rate.map(|rate| start + Duration::from_secs_f64(number as f64 / f64::from(rate)));
-        // Cancel-safe: a dropped exchange takes its connection with it and is not counted.
+        // Cancel-safe: a dropped exchange is not counted, and its connection is dropped too.
         let outcome = tokio::select! {
             biased;
             () = stop.cancelled() => return stats,
@@ -124,13 +124,13 @@ async fn run_client(
                 stats.record_error(error);
             }
         }
-        // Clients that never wait for anything would not let the timer run.
+        // Yield, because a client that never blocks would starve the timer.
         tokio::task::consume_budget().await;
     }
     stats
 }
 
-/// Takes the number of the next exchange; `None` when none is left.
+/// Claims the sequence number of the next exchange; `None` when the limit is reached.
 fn claim_exchange(load: &Load, next_exchange: &Cell<u64>) -> Option<u64> {
     let number = next_exchange.get();
     if load.exchanges.is_some_and(|exchanges| number >= exchanges) {
@@ -166,7 +166,8 @@ async fn run_exchange(
             connection
         }
     };
-    // A late start is the fault of the exchanges before: counting from the real start would hide it.
+    // Measure from the scheduled start: the actual start would hide delays caused by earlier exchanges (coordinated
+    // omission).
     let started = due.unwrap_or_else(Instant::now);
     let target = timeout(load.timeout, connection.exchange(number))
         .await

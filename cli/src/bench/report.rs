@@ -1,4 +1,4 @@
-//! Shows the results of a load, for people and for scripts.
+//! Renders the results of a load test as text or JSON.
 
 use std::time::Duration;
 
@@ -64,11 +64,11 @@ pub(super) fn render(stats: &LoadStats, headers: bool, style: Style) -> String {
     out
 }
 
-/// A hint for users who asked which targets answered, when no target has named itself.
+/// Returns a hint if exchanges succeeded but no target identified itself.
 pub(super) fn hint(stats: &LoadStats) -> Option<&'static str> {
     let none_identified = stats.targets.is_empty() && stats.succeeded > 0;
     none_identified.then_some(
-        "the distribution is unknown: the targets do not name themselves, they only echo or answer",
+        "the distribution is unknown: the targets do not identify themselves with `whoami` or `x-target`",
     )
 }
 
@@ -109,7 +109,7 @@ fn target_rows(stats: &LoadStats) -> Vec<Vec<TableCell>> {
         .collect()
 }
 
-/// Targets and the number of their exchanges, the busiest first.
+/// Returns the targets with their exchange counts, busiest first.
 fn targets_by_count(stats: &LoadStats) -> Vec<(&str, u64)> {
     let mut targets: Vec<_> = stats.targets.iter().map(|(name, count)| (name.as_str(), *count)).collect();
     targets.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
@@ -125,7 +125,7 @@ fn per_second(stats: &LoadStats) -> f64 {
     if seconds > 0.0 { stats.succeeded as f64 / seconds } else { 0.0 }
 }
 
-/// A time in milliseconds, rounded to the microsecond.
+/// Converts a duration to milliseconds, rounded to the microsecond.
 fn millis(time: Duration) -> f64 {
     (time.as_secs_f64() * 1e6).round() / 1e3
 }

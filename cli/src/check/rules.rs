@@ -1,4 +1,4 @@
-//! Judges a fleet by what its nodes say. PURE.
+//! The rules of `flotilla check`: evaluates the health of a fleet from its nodes' diagnostics. PURE.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,12 +7,12 @@ use flotilla_api::v1::{App, Finding, NodeSurvey, Target, TargetSetting};
 use super::{Check, FleetSnapshot, Section};
 use crate::humanize::{age, plural, printable};
 
-/// Difference of two clocks, in milliseconds, from which on people read events in the wrong order.
+/// Maximum clock skew between two nodes, in milliseconds. Beyond it, their logs and events appear out of order.
 const CLOCK_SKEW_MAX_MS: u64 = 1_000;
-/// Days for which nobody wonders that a target is drained.
+/// Number of days after which a drained target causes a warning.
 const DRAINED_WARNING_DAYS: u64 = 1;
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
-/// Code of findings about ports, which are of the data plane and not of a machine.
+/// Code of findings about closed ports, which are listed under the data plane and not under a machine.
 const PORT_CLOSED: &str = "W0711";
 /// Codes of findings about specs, ACME orders and teams, which are the same on every node.
 const FLEET_WIDE: [&str; 5] = ["W0715", "W0716", "W0717", "W0740", "W0741"];
@@ -29,7 +29,7 @@ pub(super) fn evaluate(snapshot: &FleetSnapshot) -> Vec<Section> {
             .filter(|finding| finding.code != PORT_CLOSED && !FLEET_WIDE.contains(&finding.code.as_str()));
         let mut checks: Vec<Check> = machine_findings.map(Check::from).collect();
         if checks.is_empty() {
-            checks.push(Check::pass("open files, disk, kernel settings and certificates will do"));
+            checks.push(Check::pass("open file limit, disk, kernel settings and certificates are OK"));
         }
         sections.push(Section { name: format!("machine of {}", survey.node), checks });
     }
@@ -53,15 +53,16 @@ fn check_cluster(snapshot: &FleetSnapshot) -> Vec<Check> {
         .collect();
     if versions.len() > 1 {
         let versions = versions.into_iter().collect::<Vec<_>>().join(" and ");
-        let message = format!("nodes run versions {versions}: what only the newer one knows has to wait");
+        let message =
+            format!("nodes run versions {versions}: new features are unavailable until all are upgraded");
         checks.push(Check::warning("W0723", message, "finish the upgrade: flotilla node list"));
     }
     checks
 }
 
-/// A node that runs an older version cannot say how it is, which is no fault of it.
+/// Reports a node that returned no diagnostics. This is only a warning if the node is too old to support them.
 fn check_responded(survey: &NodeSurvey) -> Option<Check> {
-    let message = format!("{} says nothing: {}", survey.node, survey.silent);
+    let message = format!("no diagnostics from {}: {}", survey.node, survey.silent);
     match (survey.silent.is_empty(), survey.version.is_empty()) {
         (true, _) => None,
         (false, true) => Some(Check::problem("W0720", message, "flotilla node list")),
@@ -73,7 +74,7 @@ fn check_leader(responses: &[&NodeSurvey]) -> Check {
     let known: BTreeSet<&str> = responses.iter().map(|survey| survey.leader.as_str()).collect();
     let help = "flotilla cluster status";
     match known.into_iter().collect::<Vec<_>>()[..] {
-        [] => Check::problem("W0721", "no node says who leads", help),
+        [] => Check::problem("W0721", "no node reports a leader", help),
         [""] => Check::problem("W0721", "no node knows a leader, so nothing can be changed", help),
         [name] => {
             let term = responses.iter().map(|survey| survey.term).max().unwrap_or(0);
@@ -89,7 +90,7 @@ fn check_leader(responses: &[&NodeSurvey]) -> Check {
                 leader => format!("{} follows {leader}", survey.node),
             });
             let views = views.collect::<Vec<_>>().join(", ");
-            Check::problem("W0721", format!("nodes do not agree on who leads: {views}"), help)
+            Check::problem("W0721", format!("nodes disagree on the leader: {views}"), help)
         }
     }
 }
@@ -98,17 +99,18 @@ fn check_leader(responses: &[&NodeSurvey]) -> Check {
 fn check_commit(responses: &[&NodeSurvey]) -> Check {
     let commit_us = responses.iter().find_map(|survey| survey.agreed_us);
     if let Some(micros) = commit_us {
-        return Check::pass(format!("the cluster agrees on a change in {:.1} ms", micros as f64 / 1000.0));
+        return Check::pass(format!("the cluster commits a change in {:.1} ms", micros as f64 / 1000.0));
     }
     let reason = responses.iter().map(|survey| survey.disagreed.as_str()).find(|reason| !reason.is_empty());
-    let message = format!("the cluster agrees on no change: {}", reason.unwrap_or("no leader answers"));
+    let message =
+        format!("the cluster failed to commit a change: {}", reason.unwrap_or("no leader responds"));
     Check::problem("W0721", message, "flotilla cluster status")
 }
 
 fn check_clocks(responses: &[&NodeSurvey]) -> Check {
     let ahead = || responses.iter().map(|survey| (survey.clock_ahead_ms, &survey.node));
     let (Some((least, slowest)), Some((most, fastest))) = (ahead().min(), ahead().max()) else {
-        return Check::problem("W0722", "no node tells its time", "flotilla node list");
+        return Check::problem("W0722", "no node reports its time", "flotilla node list");
     };
     let error = responses.iter().map(|survey| survey.clock_error_ms).max().unwrap_or(0);
     let skew = most.abs_diff(least);
@@ -116,7 +118,7 @@ fn check_clocks(responses: &[&NodeSurvey]) -> Check {
         return Check::pass(format!("clocks agree within {} ms", skew.max(error).max(1)));
     }
     let message = format!("the clock of {fastest} is {} ahead of that of {slowest}", age(skew));
-    Check::warning("W0722", message, "let a time service such as chrony set the clocks")
+    Check::warning("W0722", message, "synchronize the clocks with an NTP service such as chrony")
 }
 
 fn check_data_plane(snapshot: &FleetSnapshot) -> Vec<Check> {
@@ -129,7 +131,7 @@ fn check_data_plane(snapshot: &FleetSnapshot) -> Vec<Check> {
     let mut checks: Vec<Check> = findings.collect();
     if checks.is_empty() {
         let ports = snapshot.surveys.iter().map(|survey| survey.ports_open as usize).sum();
-        checks.push(Check::pass(format!("{} open, all that apps ask for", plural(ports, "port"))));
+        checks.push(Check::pass(format!("{} open, all that the apps need", plural(ports, "port"))));
     }
     let specs = snapshot.surveys.iter().flat_map(|survey| &survey.findings);
     let fleet_findings: BTreeMap<&str, &Finding> = specs
@@ -141,11 +143,11 @@ fn check_data_plane(snapshot: &FleetSnapshot) -> Vec<Check> {
     let targets: Vec<Check> =
         snapshot.targets.iter().filter_map(|known| check_target(known, snapshot.now_ms)).collect();
     if !snapshot.is_local && apps.is_empty() {
-        checks.push(Check::pass(format!("{} as wanted", plural(snapshot.apps.len(), "app"))));
+        checks.push(Check::pass(format!("{} in the desired state", plural(snapshot.apps.len(), "app"))));
     }
     if !snapshot.is_local && targets.is_empty() {
         let count = plural(snapshot.targets.len(), "target");
-        checks.push(Check::pass(format!("{count} reached from every node that needs them")));
+        checks.push(Check::pass(format!("{count} reachable from every node that needs them")));
     }
     checks.extend(apps);
     checks.extend(targets);
@@ -168,7 +170,7 @@ fn check_target(target: &Target, now_ms: u64) -> Option<Check> {
     let help = format!("flotilla target list {app}");
     if let Some(TargetSetting { drained_ms: Some(since), .. }) = target.setting {
         let for_ms = now_ms.saturating_sub(since);
-        let message = format!("target {name} of {app} is drained for {}", age(for_ms));
+        let message = format!("target {name} of {app} has been drained for {}", age(for_ms));
         let help = format!("when it is repaired: flotilla target undrain {app} {name}");
         return (for_ms >= DRAINED_WARNING_DAYS * DAY_MS).then(|| Check::warning("W0714", message, &help));
     }
@@ -185,7 +187,7 @@ fn check_target(target: &Target, now_ms: u64) -> Option<Check> {
         }
         "partly up" => {
             let from = if nodes.is_empty() { "every node".to_owned() } else { nodes.join(", ") };
-            let message = format!("target {name} of {app} does not answer in full from {from}{reason}");
+            let message = format!("target {name} of {app} is not fully reachable from {from}{reason}");
             Some(Check::problem("W0712", message, &help))
         }
         _ => None,
@@ -236,13 +238,13 @@ mod tests {
             &with(|snapshot| {
                 snapshot.surveys.iter_mut().for_each(|one| (one.leader, one.agreed_us) = ("".into(), None))
             }),
-            &[("W0721", "no node knows a leader"), ("W0721", "agrees on no change")],
+            &[("W0721", "no node knows a leader"), ("W0721", "failed to commit a change")],
         );
         check(
             &with(|snapshot| snapshot.surveys[2].clock_ahead_ms = -90_000),
             &[("W0722", "1m30s ahead of that of n3")],
         );
-        // A way of two seconds proves nothing about clocks.
+        // With a round trip of two seconds, the measured offset does not prove any skew.
         check(
             &with(|snapshot| {
                 (snapshot.surveys[2].clock_ahead_ms, snapshot.surveys[2].clock_error_ms) = (1_500, 1_000)
@@ -256,12 +258,12 @@ mod tests {
                 ..NodeSurvey::default()
             };
         };
-        check(&with(silent), &[("W0720", "n3 says nothing: it does not answer")]);
+        check(&with(silent), &[("W0720", "no diagnostics from n3: it does not answer")]);
         let old = |snapshot: &mut FleetSnapshot| {
             snapshot.surveys[2].silent = "it runs 0.1.0, which cannot be asked that".into();
             snapshot.surveys[2].version = "0.1.0".into();
         };
-        check(&with(old), &[("W0723", "n3 says nothing"), ("W0723", "versions 0.1.0 and 0.2.0")]);
+        check(&with(old), &[("W0723", "no diagnostics from n3"), ("W0723", "versions 0.1.0 and 0.2.0")]);
         let closed = |snapshot: &mut FleetSnapshot| {
             let message = "port 80 of app web is not open".into();
             snapshot.surveys[1].findings =
@@ -294,6 +296,6 @@ mod tests {
             ];
             snapshot.now_ms = 3 * DAY_MS;
         };
-        check(&with(targets), &[("W0712", "in full from n2"), ("W0714", "drained for 3d")]);
+        check(&with(targets), &[("W0712", "not fully reachable from n2"), ("W0714", "drained for 3d")]);
     }
 }

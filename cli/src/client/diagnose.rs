@@ -1,5 +1,5 @@
-//! Finds out what answers at an address where no node does. Users are told that instead of the protocol error that a
-//! call there ends with.
+//! Identifies what is listening at an address that is not a node's gRPC API, so that the user sees that instead of a
+//! protocol error.
 
 use std::{io, time::Duration};
 
@@ -9,12 +9,12 @@ use tokio::{
     time::timeout,
 };
 
-/// How long the answer may take.
+/// Timeout for connecting and reading the probe's response.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Most bytes of the answer that are read, more than `/livez` of a node sends.
+/// Maximum number of response bytes to read; more than a node's `/livez` response.
 const RESPONSE_BYTES_MAX: u64 = 4 << 10;
 
-/// What answers at an address instead of the API of a node.
+/// The service that is listening at an address instead of a node's gRPC API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WrongService {
     /// The admin port of a node, for health and metrics.
@@ -27,12 +27,12 @@ impl WrongService {
     pub(super) fn description(self) -> &'static str {
         match self {
             Self::AdminPort => "this is the admin port of a node, for health and metrics over HTTP",
-            Self::OtherHttp => "an HTTP server answers there, which is no node",
+            Self::OtherHttp => "this is an HTTP server, not a Flotilla node",
         }
     }
 }
 
-/// Asks what answers at `address`. `None` if nothing does, or nothing that speaks HTTP/1.1.
+/// Probes `address` with `GET /livez`. Returns `None` if nothing responds, or if the response is not HTTP/1.x.
 pub(super) async fn identify(address: &str) -> Option<WrongService> {
     timeout(PROBE_TIMEOUT, probe(address)).await.ok()?.ok()?
 }

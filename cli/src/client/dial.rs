@@ -1,8 +1,8 @@
-//! Connects to nodes: over TLS with the user's certificate for their cluster, or in clear text where there is none.
+//! Connects to nodes: over mTLS with the user's certificate for their cluster, or in plaintext if there is none.
 //!
-//! The certificate of a node says which cluster it belongs to, so the user does not have to. A node that this user
-//! knows as a member of a closed cluster is never spoken to in clear text over a network: an attacker in between could
-//! ask for it.
+//! A node's certificate identifies its cluster, so the user does not have to select one. For a remote node that is
+//! known to belong to a secured (mTLS) cluster, there is no fallback to plaintext: an on-path attacker could force that
+//! downgrade.
 
 use std::{
     io,
@@ -32,22 +32,23 @@ use tracing::debug;
 
 use crate::context::store::{Context, Contexts};
 
-/// How long resolving a name and the TCP handshake may take. The kernel of a node accepts however busy the node is.
+/// Timeout for DNS resolution and the TCP handshake. The node's kernel completes the handshake even if the node is busy.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The error for a node that has accepted the connection, and is too slow after that.
+/// Error message for a node that accepts the TCP connection but does not complete the TLS handshake in time.
 pub(super) const SLOW_HANDSHAKE: &str = "the TLS handshake timed out";
 
 pub(super) type Stream = TokioIo<Either<TcpStream, Box<TlsStream<TcpStream>>>>;
 
-/// Connects to nodes, with the certificates that this user has.
+/// Connects to nodes using the user's client certificates.
 #[derive(Clone)]
 pub(super) struct Dialer {
     contexts: Arc<Contexts>,
-    /// TLS with the certificates of the user; `None` if there are none.
+    /// TLS connector with the user's client certificates; `None` if there are none.
     tls: Option<TlsConnector>,
-    /// Whether connections must use TLS, and never fall back to clear text.
+    /// Whether connections must use TLS and never fall back to plaintext.
     require_tls: bool,
-    /// Whether clear text will do even for an address of a known closed cluster: the node may not have joined yet.
+    /// Whether plaintext is allowed even for an address of a known secured (mTLS) cluster, because the node may not
+    /// have joined yet.
     allow_plaintext: bool,
 }
 
@@ -57,7 +58,7 @@ impl Dialer {
         Self { contexts: Arc::new(contexts), tls, require_tls: false, allow_plaintext: false }
     }
 
-    /// A dialer for a node that is told which cluster to belong to, and may have no certificate yet.
+    /// Creates a dialer for a node that is about to create or join a cluster, and may not have a certificate yet.
     pub(super) fn for_joining_node(contexts: Contexts) -> Self {
         Self { allow_plaintext: true, ..Self::new(contexts) }
     }
@@ -68,23 +69,24 @@ impl Dialer {
         Ok(Self { contexts: Arc::default(), tls, require_tls: true, allow_plaintext: false })
     }
 
-    /// A dialer with the certificates that the user has by now; `None` if none is for `address`, or a token is used.
+    /// Reloads the user's certificates into a new dialer. Returns `None` if none matches `address`, or if this dialer
+    /// uses a token.
     pub(super) fn with_certificate_for(&self, address: &str) -> Option<Self> {
         let reloaded = Contexts::load();
         (!self.require_tls && reloaded.contains_address(address)).then(|| Self::new(reloaded))
     }
 
-    /// Connects to a node. The TLS handshake may take `limit`.
+    /// Connects to a node. `limit` is the TLS handshake timeout.
     pub(super) async fn connect(self, uri: Uri, limit: Duration) -> io::Result<Stream> {
         let Some(tls) = &self.tls else { return Ok(plaintext(connect_tcp(&uri).await?)) };
         let deadline = Instant::now() + limit;
-        let name = ServerName::try_from(NODE_NAME).expect("it is a name");
+        let name = ServerName::try_from(NODE_NAME).expect("NODE_NAME is a valid DNS name");
         let (is_local, handshake) = loop {
             let stream = connect_tcp(&uri).await?;
             let (is_local, started) = (is_local_peer(&stream), Instant::now());
             match timeout_at(deadline, tls.connect(name.clone(), stream)).await {
                 Err(_) => return Err(io::Error::new(io::ErrorKind::TimedOut, SLOW_HANDSHAKE)),
-                // A busy node drops a handshake that takes too long. One without TLS closes at once.
+                // Retry: a busy node drops a handshake that takes too long, whereas a node without TLS closes immediately.
                 Ok(Err(err)) if is_connection_closed(&err) && started.elapsed() > CONNECT_TIMEOUT => {}
                 Ok(handshake) => break (is_local, handshake),
             }
@@ -96,20 +98,23 @@ impl Dialer {
             }
             Err(err) => {
                 let address = uri.authority().map_or("", |authority| authority.as_str());
-                debug!(address, error = %err, "no TLS there, or of no cluster that is known here");
+                debug!(address, error = %err, "TLS handshake failed: the node has no TLS or its CA is unknown");
                 if self.require_tls {
-                    return Err(io::Error::other("it is no node of the cluster that the token is of"));
+                    return Err(io::Error::other(
+                        "the node does not belong to the cluster that issued the token",
+                    ));
                 }
                 match self.contexts.secured_context_for(address).filter(|_| !self.allow_plaintext) {
                     Some(name) if !is_local && is_outside_validity_period(&err) => {
                         Err(io::Error::other(format!(
-                            "it is a node of the closed cluster {name}, and its certificate does not hold at the time that this machine \
-                         has: one of the two clocks is days off"
+                            "the node belongs to the secured (mTLS) cluster {name}, but its certificate is expired or not \
+                         yet valid: its clock or this machine's is off by days"
                         )))
                     }
                     Some(name) if !is_local => Err(io::Error::other(format!(
-                        "it was a node of the closed cluster {name}, and does not show itself as one now; if that was made anew, or \
-                         its authority was replaced twice since: `flotilla context remove {name}`, and a new token of an admin"
+                        "failed to verify the node as a member of the secured (mTLS) cluster {name}; if the cluster \
+                         was recreated or its certificate authority was rotated twice, run `flotilla context remove \
+                         {name}` and get a new token from an admin"
                     ))),
                     Some(_) | None => Ok(plaintext(connect_tcp(&uri).await?)),
                 }
@@ -119,9 +124,11 @@ impl Dialer {
 }
 
 impl Dialer {
-    /// A cluster that has a new authority, or a certificate that is old: it is renewed when there is time.
+    /// Schedules a renewal of the user's certificate if the cluster has a new CA or the certificate is old. The renewal
+    /// runs after the command has finished.
     fn check_for_renewal(&self, chain: &[CertificateDer<'_>], uri: &Uri) {
-        // The node's own; where an authority follows another, the new one as that has signed it; the newest; others.
+        // Chain order: the node's certificate; after a rotation, the new CA cross-signed by the old one; the newest CA;
+        // other CAs.
         let newest = chain.get(if chain.len() > 2 { 2 } else { 1 });
         let is_known = |newest: &CertificateDer<'_>| {
             let ca_of = |context: &Context| CertificateDer::from_pem_slice(context.authority.as_bytes()).ok();
@@ -135,7 +142,7 @@ impl Dialer {
     }
 }
 
-/// A node that would renew the certificate of this user.
+/// Address of the node at which to renew the user's certificate, if a renewal is due.
 static RENEWAL_ADDRESS: Mutex<Option<String>> = Mutex::new(None);
 
 pub(crate) fn take_renewal_address() -> Option<String> {
@@ -174,7 +181,7 @@ async fn connect_tcp(uri: &Uri) -> io::Result<TcpStream> {
     }
 }
 
-/// Whether the other end is on this machine, so that nobody is in between.
+/// Whether the peer is on this machine, which rules out an on-path attacker.
 fn is_local_peer(stream: &TcpStream) -> bool {
     match (stream.local_addr(), stream.peer_addr()) {
         (Ok(local), Ok(peer)) => local.ip() == peer.ip() || peer.ip().is_loopback(),
@@ -192,7 +199,9 @@ fn client_config(contexts: &Contexts) -> Option<ClientConfig> {
                 roots.add(ca).ok()?;
                 certificates.push(client_cert);
             }
-            Err(reason) => tracing::warn!(context = name, error = reason, "this context cannot be used"),
+            Err(reason) => {
+                tracing::warn!(context = name, error = reason, "failed to load the context's certificate")
+            }
         }
     }
     if certificates.is_empty() {
@@ -218,18 +227,18 @@ fn load_credentials(context: &Context, provider: &CryptoProvider) -> Result<Cont
     let client_cert = CertifiedKey::new(vec![certificate(&context.certificate)?], key);
     let mut root = RootCertStore::empty();
     root.add(ca.clone()).map_err(|err| err.to_string())?;
-    let subject = root.subjects().pop().ok_or("its authority has no name")?;
+    let subject = root.subjects().pop().ok_or("its CA certificate has no subject")?;
     Ok((ca, (subject.as_ref().to_vec(), Arc::new(client_cert))))
 }
 
-/// The certificates of the user, each with the name of the authority that issued it. In a handshake the node names its
-/// authorities, and the certificate from one of them is shown.
+/// The user's client certificates, each with the subject name of its issuing CA. During the handshake the node lists
+/// the CAs that it accepts, and the certificate issued by one of them is presented.
 #[derive(Debug)]
 struct ClientCertResolver(Vec<(Vec<u8>, Arc<CertifiedKey>)>);
 
 impl ResolvesClientCert for ClientCertResolver {
     fn resolve(&self, ca_names: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        // In the node's order: it names its own CA before those of the clusters that it was restored from.
+        // Follow the node's order: it lists its own CA before those of the clusters that it was restored from.
         let issued_by = |name: &&[u8]| self.0.iter().find(|(issuer, _)| issuer == name);
         ca_names.iter().find_map(issued_by).map(|(_, client_cert)| client_cert.clone())
     }

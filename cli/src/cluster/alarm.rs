@@ -1,4 +1,4 @@
-//! `flotilla cluster alarm …`: lists and clears alarms about replicas that disagree.
+//! `flotilla cluster alarm …`: lists and clears alarms about diverged replicas.
 
 use clap::Subcommand;
 use flotilla_api::v1::{Alarm, ClearAlarmsRequest, ClusterStatusRequest};
@@ -24,8 +24,8 @@ pub(crate) enum AlarmCommand {
 
 /// Clear alarms about stores that were set aside
 ///
-/// The stores stay on their nodes, and `flotilla node diff` still reads them. An alarm without an id cannot be cleared: it
-/// ends with its cause.
+/// The stores stay on their nodes, and `flotilla node diff` can still read them. An alarm without an id cannot be
+/// cleared: it ends when its cause is resolved.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla cluster alarm clear --all")]
@@ -48,7 +48,7 @@ pub(crate) async fn run(command: AlarmCommand, globals: &GlobalArgs) -> Result<E
     }
 }
 
-/// One line for each alarm.
+/// Renders one line per alarm.
 pub(super) fn render(alarms: &[Alarm], style: Style) -> String {
     let line = |alarm: &Alarm| {
         let label = if alarm.id == 0 { "ALARM".to_owned() } else { format!("ALARM {}", alarm.id) };
@@ -84,9 +84,10 @@ async fn clear(
     let text = |style: Style| format!("{} {} cleared", style.green("✓"), plural(ids.len(), "alarm"));
     globals.output.emit("AlarmsCleared", || json!({ "ids": ids }), text)?;
     if !active.is_empty() {
-        globals
-            .output
-            .note(format!("These last as long as their cause:\n{}", render(&active, globals.output.stderr)));
+        globals.output.note(format!(
+            "These remain until their cause is resolved:\n{}",
+            render(&active, globals.output.stderr)
+        ));
     }
     Ok(Exit::Done)
 }

@@ -15,9 +15,9 @@ use crate::{
 
 /// Write the state of the cluster to a file: apps, ports, balancers, users, and encrypted secrets and certificates
 ///
-/// Any node answers. The file has a checksum, and replaces an older one only when it is complete. Specs are in it as they
-/// were written, so only its owner may read it. A new cluster can decrypt the secrets and private keys in it only if a
-/// recovery key was set before: see `cluster recovery-key`.
+/// Any node can create the backup. The file has a checksum, and replaces an existing file only once it is complete. It
+/// contains the specs unredacted, so only its owner can read it. A new cluster can decrypt the secrets and private keys
+/// in it only if a recovery key was set beforehand: see `cluster recovery-key`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla cluster backup /var/backups/fra.flotilla
@@ -31,13 +31,14 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     if args.file == "-" && io::stdout().is_terminal() {
-        return Err(Failure::usage("a backup is not for a terminal").help("send it to a file or a program"));
+        return Err(Failure::usage("refusing to write a backup to a terminal")
+            .help("redirect it to a file or a pipe"));
     }
     let mut parts =
         globals.client().read(async |channel| cluster(channel).backup(BackupRequest {}).await).await?;
     let interrupted = |reason: &str| {
-        let message = format!("the backup broke off, and nothing was written: {reason}");
-        Failure::new(Exit::Unreachable, message).help("try again; any other node will do as well")
+        let message = format!("the backup failed, and nothing was written: {reason}");
+        Failure::new(Exit::Unreachable, message).help("try again, on this node or any other")
     };
     let mut bytes = Vec::new();
     loop {
@@ -45,14 +46,15 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
             Ok(Ok(Some(part))) => bytes.extend(part.data),
             Ok(Ok(None)) => break,
             Ok(Err(status)) => return Err(interrupted(status.message())),
-            Err(_) => return Err(interrupted("the node says nothing more")),
+            Err(_) => return Err(interrupted("timed out waiting for data from the node")),
         }
     }
-    let backup = format::read(&bytes).map_err(|reason| interrupted(&format!("what came {reason}")))?;
+    let backup =
+        format::read(&bytes).map_err(|reason| interrupted(&format!("the received data {reason}")))?;
     backup_file::write(&args.file, &bytes)?;
     if backup.head.unled {
         globals.output.note(format!(
-            "! {} knows no leader: what others had agreed on last may be missing",
+            "! {} has no leader: the most recently committed changes may be missing",
             backup.head.node
         ));
     }

@@ -1,4 +1,4 @@
-//! Backup files on this machine: written whole or not at all, and read only when they are whole.
+//! Local backup files: written atomically, and verified when read.
 
 use std::{
     fs::File,
@@ -19,7 +19,7 @@ use crate::{
     output::Style,
 };
 
-/// `-`: stdout. A file of that name is replaced once the new one is on the disk.
+/// Writes a backup to the file `name`, or to stdout for `-`. An existing file is replaced only once the new one is on disk.
 pub(super) fn write(name: &str, bytes: &[u8]) -> Result<(), Failure> {
     if name == "-" {
         let mut stdout = io::stdout().lock();
@@ -29,16 +29,18 @@ pub(super) fn write(name: &str, bytes: &[u8]) -> Result<(), Failure> {
     let path = Path::new(name);
     match std::fs::metadata(path) {
         Ok(metadata) if !metadata.is_file() => {
-            Err(Failure::usage(format!("{name} is no file")).help("name a file, or - for stdout"))
+            Err(Failure::usage(format!("{name} is not a regular file"))
+                .help("specify a file, or - for stdout"))
         }
-        Ok(_) | Err(_) => replace_atomically(path, bytes)
-            .map_err(|err| Failure::new(Exit::Failed, format!("write {name}: {err}; no backup was made"))),
+        Ok(_) | Err(_) => replace_atomically(path, bytes).map_err(|err| {
+            Failure::new(Exit::Failed, format!("failed to write {name}: {err}; no backup was made"))
+        }),
     }
 }
 
-/// Only its owner may read it: an app's spec may have passwords and keys in it.
+/// Atomically replaces the file at `path`. Only its owner can read it, because app specs may contain passwords and keys.
 fn replace_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    // Through a link: the file behind it is meant.
+    // Follow symlinks, so that the link's target is replaced and not the link.
     let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let directory = match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent.to_owned(),
@@ -51,17 +53,19 @@ fn replace_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
-/// `-`: stdin. With the bytes as they are, for a node.
+/// Reads and verifies a backup from the file `name`, or from stdin for `-`. Also returns the raw bytes, to send to a node.
 pub(super) fn read(name: &str) -> Result<(Backup, Vec<u8>), Failure> {
     let bytes = match name {
         "-" if io::stdin().is_terminal() => {
-            return Err(Failure::usage("- is stdin, and nothing comes from there").help("name a file"));
+            return Err(
+                Failure::usage("cannot read a backup from stdin: it is a terminal").help("specify a file")
+            );
         }
         "-" => read_limited(io::stdin().lock()),
         name => File::open(name).and_then(read_limited),
     };
-    let bytes = bytes.map_err(|err| Failure::usage(format!("read {name}: {err}")))?;
-    let source = if name == "-" { "what came from stdin" } else { name };
+    let bytes = bytes.map_err(|err| Failure::usage(format!("failed to read {name}: {err}")))?;
+    let source = if name == "-" { "the data on stdin" } else { name };
     match backup::read(&bytes) {
         Ok(backup) => Ok((backup, bytes)),
         Err(reason) => Err(Failure::usage(format!("{source} {reason}")).code("E0520")),
@@ -74,14 +78,14 @@ fn read_limited(reader: impl io::Read) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// `fra at index 18442, of 2026-12-18 16:55:03, by n2: 15 apps, 1 balancer`
+/// Summarizes a backup: `fra at index 18442, taken 2026-12-18 16:55:03 by n2: 15 apps, 1 balancer`.
 pub(super) fn describe(head: &BackupHead) -> String {
     let balancers = match head.balancers.len() {
         0 => String::new(),
         count => format!(", {}", plural(count, "balancer")),
     };
     format!(
-        "{} at index {}, of {}, by {}: {}{balancers}",
+        "{} at index {}, taken {} by {}: {}{balancers}",
         head.cluster_name,
         head.index,
         local_time(head.time_ms, &jiff::tz::TimeZone::system()),
@@ -90,13 +94,13 @@ pub(super) fn describe(head: &BackupHead) -> String {
     )
 }
 
-/// One line that says whether the backup can restore keys.
+/// Returns one line that states whether the backup can restore keys.
 pub(super) fn describe_keys(head: &BackupHead, style: Style) -> String {
     if !head.encrypted_key.is_empty() {
         return format!("  restores keys and users with the recovery key {}", head.recovery_recipient);
     }
     if head.open {
-        return "  no keys to restore: the cluster is open".to_owned();
+        return "  no keys to restore: the cluster is insecure".to_owned();
     }
     format!(
         "{} no recovery key: this file cannot restore secrets, certificates or users into a new cluster; see \
@@ -143,7 +147,7 @@ mod tests {
         write(link.to_str().unwrap(), &contents).unwrap();
         assert_eq!(read(path.to_str().unwrap()).unwrap().1, contents);
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-        assert_eq!(std::fs::read_dir(&directory).unwrap().count(), 2, "nothing is left beside it");
+        assert_eq!(std::fs::read_dir(&directory).unwrap().count(), 2, "no temporary file is left behind");
 
         let missing_directory = directory.path().join("none/fleet.backup");
         for name in [missing_directory.to_str().unwrap(), directory.path().to_str().unwrap(), "/dev/null"] {

@@ -13,15 +13,15 @@ use crate::{
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CaCommand {
-    /// Replace the authority, while the cluster serves
+    /// Rotate the CA without downtime
     ///
-    /// Nodes make themselves new certificates at once, and `flotilla` gets a new one for each user when it is used next. The
-    /// authority of before is believed until --finish.
+    /// Nodes issue themselves new certificates immediately, and `flotilla` renews each user's certificate the next time
+    /// that user runs it. The previous CA remains trusted until --finish.
     #[command(after_help = "Examples:
   flotilla cluster ca rotate
-  flotilla cluster ca rotate --finish       when everybody has used it since")]
+  flotilla cluster ca rotate --finish       once every user has run a command since")]
     Rotate {
-        /// Trust only the new authority from now on
+        /// Trust only the new CA from now on
         #[arg(long)]
         finish: bool,
     },
@@ -30,7 +30,7 @@ pub(crate) enum CaCommand {
 pub(crate) async fn run(command: CaCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let CaCommand::Rotate { finish } = command;
     if finish {
-        // The user who ends the old authority must know the new one.
+        // Renew first: the user who retires the old CA needs a certificate from the new one.
         globals.client().read(async |channel| cluster(channel).list_users(ListUsersRequest {}).await).await?;
         renew().await;
     }
@@ -42,13 +42,12 @@ pub(crate) async fn run(command: CaCommand, globals: &GlobalArgs) -> Result<Exit
         "AuthorityRotated",
         || json!({ "finished": finish }),
         |style| {
-            let message =
-                if finish { "only the new authority is believed" } else { "the cluster has a new authority" };
+            let message = if finish { "only the new CA is trusted" } else { "the cluster has a new CA" };
             format!("{} {message}", style.green("✓"))
         },
     )?;
     if !finish {
-        globals.output.note("The one of before is believed until:  flotilla cluster ca rotate --finish");
+        globals.output.note("The previous CA is trusted until you run:  flotilla cluster ca rotate --finish");
     }
     Ok(Exit::Done)
 }

@@ -12,26 +12,27 @@ use crate::{
     exit::{Exit, Failure},
 };
 
-/// Make a cluster, with the node at --addr as its first member
+/// Create a cluster, with the node at --addr as its first member
 ///
-/// It is closed: nodes and people need certificates. Yours is kept in ~/.config/flotilla, and found by itself. The nodes in
-/// the `[join]` addresses of the first one may join for ten minutes without being asked.
+/// The cluster is secured (mTLS) by default: nodes and users need certificates. Yours is saved in ~/.config/flotilla
+/// and used automatically. For ten minutes, the nodes in the first node's `[join]` addresses may join without an
+/// invitation.
 ///
-/// It may run at once on several nodes that name each other in `[join]`: one of them makes the cluster, and the others join
-/// it.
+/// The command may run concurrently on several nodes that list each other in `[join]`: one of them creates the cluster,
+/// and the others join it.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla cluster init --name fra
   flotilla --addr 10.0.0.1 cluster init
-  flotilla cluster init --open                whoever reaches the nodes may do everything")]
+  flotilla cluster init --open                insecure: anyone who can reach the nodes has full access")]
 pub(crate) struct Args {
-    /// What people call the cluster, usually its region
+    /// Name of the cluster, usually its region
     #[arg(long, default_value = "flotilla")]
     name: String,
-    /// Make an open cluster: whoever reaches its nodes may do everything
+    /// Create an insecure cluster, without mTLS: anyone who can reach its nodes has full access
     #[arg(long)]
     open: bool,
-    /// How long the nodes may join that are in `[join]` addresses of the first one; 0s: they are asked, too
+    /// How long the nodes in the first node's `[join]` addresses may join without an invitation; 0s disables this
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = humantime::parse_duration, conflicts_with = "open")]
     join_window: Duration,
 }
@@ -67,35 +68,39 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
                 "silent": reply.silent,
             })
         },
-        |style| format!("{} cluster {} is made, with one node", style.green("✓"), args.name),
+        |style| format!("{} created cluster {} with one node", style.green("✓"), args.name),
     )?;
     match saved {
-        Some(Ok(name)) => globals.output.note(format!("Your certificate is kept as context {name}: see `flotilla context list`")),
-        // The cluster is there all the same.
+        Some(Ok(name)) => globals.output.note(format!("Your certificate is saved as context {name}: see `flotilla context list`")),
+        // The cluster was created regardless, so this is only a note.
         Some(Err(failure)) => globals.output.note(format!(
-            "Your certificate could not be kept ({}): only root and the user of the node can use the cluster, on its machine",
+            "Failed to save your certificate ({}): only root and the node's user can manage the cluster, from the \
+             node's machine",
             failure.message
         )),
         None => {}
     }
     if !reply.invited.is_empty() {
         let window = humantime::format_duration(args.join_window);
-        globals
-            .output
-            .note(format!("These may join by themselves within {window}: {}", reply.invited.join(", ")));
+        globals.output.note(format!(
+            "These nodes may join automatically within {window}: {}",
+            reply.invited.join(", ")
+        ));
     }
     if !reply.silent.is_empty() {
         let silent = reply.silent.join(", ");
-        globals.output.note(format!("No answer from {silent}: what is started there joins when it comes"));
+        globals
+            .output
+            .note(format!("No response from {silent}: nodes there will join once they are running"));
     }
     globals.output.note(format!(
-        "Let other nodes in with:  flotilla --addr THEIR_ADDRESS cluster join {}",
+        "Add other nodes with:  flotilla --addr THEIR_ADDRESS cluster join {}",
         reply.cluster_address
     ));
     Ok(Exit::Done)
 }
 
-/// Reports that the node has joined the cluster of another, because `cluster init` ran on several nodes at once.
+/// Reports that the node joined another node's cluster, because `cluster init` ran on several nodes at once.
 fn report_joined(reply: &InitReply, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let InitReply { cluster_id, cluster_name, node, .. } = reply;
     globals.output.emit(
@@ -104,11 +109,11 @@ fn report_joined(reply: &InitReply, globals: &GlobalArgs) -> Result<Exit, Failur
         |style| {
             let done = style.green("✓");
             format!(
-                "{done} another node makes cluster {cluster_name}, and this one has joined it as node {node}"
+                "{done} another node created cluster {cluster_name}, and this one has joined it as node {node}"
             )
         },
     )?;
-    globals.output.note("Look at it:  flotilla cluster status");
+    globals.output.note("Check it with:  flotilla cluster status");
     Ok(Exit::Done)
 }
 

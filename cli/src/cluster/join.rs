@@ -11,18 +11,18 @@ use crate::{
     exit::{Exit, Failure},
 };
 
-/// How long the invitation is valid for a node that is told to join.
+/// How long the invitation for the joining node is valid.
 const INVITATION_TTL: Duration = Duration::from_secs(60);
 /// How long the invitation is retried while the cluster has no leader.
 const INVITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Bring the node at --addr into the cluster of other nodes
+/// Join the node at --addr to an existing cluster
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla --addr 10.0.0.2 cluster join 10.0.0.1
   flotilla --addr 10.0.0.3 cluster join 10.0.0.1 10.0.0.2")]
 pub(crate) struct Args {
-    /// Members of the cluster; the first that answers lets the node in
+    /// Addresses of cluster members; the first one that responds admits the node
     #[arg(required = true, value_name = "ADDR")]
     members: Vec<String>,
 }
@@ -41,19 +41,19 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         || json!({ "clusterId": reply.cluster_id, "name": reply.cluster_name, "node": reply.node }),
         |style| format!("{} joined cluster {} as node {}", style.green("✓"), reply.cluster_name, reply.node),
     )?;
-    globals.output.note("Look at it:  flotilla cluster status");
+    globals.output.note("Check it with:  flotilla cluster status");
     Ok(Exit::Done)
 }
 
-/// A closed cluster lets the node in because somebody who may has asked for it. Where that cannot be done, the answer to the
-/// node says why.
+/// Invites the node with the user's credentials, because a secured (mTLS) cluster admits only invited nodes. A failure
+/// is only logged: the join request then fails with the reason.
 async fn invite(globals: &GlobalArgs, members: &[String]) {
     let client = Client::new(members);
     let host = |address: &String| {
         let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
         host.trim_matches(['[', ']']).to_owned()
     };
-    // From the machine of the node itself: the members see its address better than it does.
+    // Omit a loopback host: the CLI then runs on the node's machine, and the members use the request's source address.
     let is_loopback = |host: &String| {
         host == "localhost" || host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
     };
@@ -63,6 +63,6 @@ async fn invite(globals: &GlobalArgs, members: &[String]) {
     let limit = globals.request_timeout().min(INVITE_TIMEOUT);
     let result = client.write(limit, async |channel| cluster(channel).invite(request.clone()).await).await;
     if let Err(failure) = result {
-        tracing::debug!(error = failure.message, "the node is not invited");
+        tracing::debug!(error = failure.message, "failed to invite the node");
     }
 }

@@ -1,4 +1,5 @@
-//! `flotilla cluster recover`: says how old the state of the survivor is, asks, and founds the cluster anew.
+//! `flotilla cluster recover`: shows how old the surviving node's state is, prompts for confirmation, and forces a new
+//! cluster.
 
 use flotilla_api::v1::{LostMember, RecoverReply, RecoverRequest};
 use serde_json::{Value, json};
@@ -13,28 +14,29 @@ use crate::{
     output::Style,
 };
 
-/// Found the cluster anew from one node that is left, when most voters are lost for good
+/// Force a new cluster from one surviving node, after a majority of the voters is permanently lost
 ///
-/// Asked of that node while it runs, and its traffic goes on all the time: the process exchanges its membership and keeps
-/// its sockets. It becomes the only voter of a cluster with a new id, so those that are lost can never outvote it. When
-/// they come back they find that out, put their old data away and join as new nodes; so do others that are left. Where a
-/// majority is there, or another one that is left knows more, it is refused. If the others were only cut off and still have
-/// a quorum, their history wins when the network returns. Everything is shown before it is done.
+/// Run this against the surviving node while it is running. Its traffic is not interrupted: the process replaces its
+/// membership and keeps its sockets. It becomes the only voter of a cluster with a new id, so the lost nodes can never
+/// outvote it. If they come back, they detect this, set their old data aside and join as new nodes; so do other
+/// survivors. The command is refused if a majority is still available or another survivor has a newer log. If the other
+/// nodes were only partitioned and still have a quorum, their history wins when the network heals. The plan is shown
+/// before anything is changed.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
-  flotilla --addr 10.0.0.13 cluster recover --dry-run    how old its state is, and what may be missing
-  flotilla --addr 10.0.0.13 cluster recover              asks for the name of the cluster")]
+  flotilla --addr 10.0.0.13 cluster recover --dry-run    show how old its state is and what may be missing
+  flotilla --addr 10.0.0.13 cluster recover              prompts for the cluster name")]
 pub(crate) struct Args {
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
-    /// Show what would happen, and change nothing
+    /// Show what would happen without changing anything
     #[arg(long)]
     dry_run: bool,
 }
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    globals.require_single_address("the node that is left")?;
+    globals.require_single_address("the surviving node")?;
     let client = globals.client();
     let call = async |dry_run| {
         let recover = async |channel| cluster(channel).recover(RecoverRequest { dry_run }).await;
@@ -52,11 +54,14 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         || as_json(&done),
         |style| {
             let (mark, id) = (style.green("✓"), &done.cluster_id);
-            format!("{mark} {} leads {} anew (id {id})", done.node, done.cluster_name)
+            format!(
+                "{mark} {} is the leader of the recovered cluster {} (id {id})",
+                done.node, done.cluster_name
+            )
         },
     )?;
     globals.output.note(
-        "One node tolerates no failure: start others, which join by [join] addresses or `cluster join`.",
+        "A single node tolerates no failure: start more nodes, and add them with [join] addresses or `cluster join`.",
     );
     Ok(Exit::Done)
 }
@@ -64,18 +69,18 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
 fn render_plan(plan: &RecoverReply, style: Style) -> String {
     let RecoverReply { node, cluster_name, index, seen, now_ms, last_change_ms, .. } = plan;
     let mut lines = vec![format!(
-        "This founds the cluster {cluster_name} anew, from what node {node} has: {} up to index {index}.",
+        "This recreates the cluster {cluster_name} from the state of node {node}: {} up to index {index}.",
         plural(plan.apps as usize, "app")
     )];
     if *last_change_ms > 0 {
         let at = local_time(*last_change_ms, &jiff::tz::TimeZone::system());
         let old = age(now_ms.saturating_sub(*last_change_ms));
-        lines.push(format!("  the last change in it is {old} old ({at}); what came later is lost"));
+        lines.push(format!("  its last change is {old} old ({at}); any later changes are lost"));
     }
     if seen > index {
         let missing = seen - index;
         lines.push(format!(
-            "{} others were seen at index {seen}: {missing} or more entries are missing",
+            "{} other voters were seen at index {seen}: {missing} or more entries are missing",
             style.yellow("!")
         ));
     }
@@ -85,15 +90,17 @@ fn render_plan(plan: &RecoverReply, style: Style) -> String {
     };
     match (names(false).as_str(), names(true).as_str()) {
         ("", "") => {}
-        ("", reachable) => lines.push(format!("  is there, and follows by itself: {reachable}")),
-        (lost, "") => lines.push(format!("  does not answer, and is given up: {lost}")),
+        ("", reachable) => lines.push(format!("  reachable, will join automatically: {reachable}")),
+        (lost, "") => lines.push(format!("  unreachable, will be removed: {lost}")),
         (lost, reachable) => {
-            lines.push(format!("  does not answer, and is given up: {lost}"));
-            lines.push(format!("  is there, and follows by itself: {reachable}"));
+            lines.push(format!("  unreachable, will be removed: {lost}"));
+            lines.push(format!("  reachable, will join automatically: {reachable}"));
         }
     }
-    lines.push("  who comes back joins as a new node; its old data is put away, not deleted".to_owned());
-    lines.push(format!("  traffic goes on, and node {node} keeps its id and its apps"));
+    lines.push(
+        "  a node that comes back joins as a new node; its old data is set aside, not deleted".to_owned(),
+    );
+    lines.push(format!("  traffic continues, and node {node} keeps its id and its apps"));
     lines.join("\n")
 }
 

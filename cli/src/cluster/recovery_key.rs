@@ -25,7 +25,7 @@ use crate::{
 };
 
 const ERROR_CODE: &str = "E0530";
-/// Most bytes of a key file that are read. One key with its comments has fewer than 200.
+/// Maximum number of bytes to read from a key file. One key with its comments takes fewer than 200.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Debug, Subcommand)]
@@ -60,7 +60,7 @@ pub(crate) async fn run(command: RecoveryKeyCommand, globals: &GlobalArgs) -> Re
     match command {
         RecoveryKeyCommand::Create { file } => create(&file, globals, &client).await?,
         RecoveryKeyCommand::Set { recipient } => {
-            // The argument is neither quoted nor sent before this check: it may be the private half.
+            // Do not echo or send the argument before this check: it may be the private key.
             let recipient: Recipient = recipient.trim().parse().map_err(|_| {
                 Failure::usage("the recovery key is not a valid age X25519 recipient")
                     .code(ERROR_CODE)
@@ -86,7 +86,7 @@ pub(crate) async fn run(command: RecoveryKeyCommand, globals: &GlobalArgs) -> Re
     Ok(Exit::Done)
 }
 
-/// The recipient that is set in the cluster. Fails if the cluster is open.
+/// Fetches the cluster's current recovery recipient (age public key), if any. Fails if the cluster is insecure.
 pub(super) async fn current(client: &Client) -> Result<Option<String>, Failure> {
     let call = async |channel| cluster(channel).show_recovery_key(ShowRecoveryKeyRequest {}).await;
     Ok(Some(client.read(call).await?.recipient).filter(|recipient| !recipient.is_empty()))
@@ -95,7 +95,7 @@ pub(super) async fn current(client: &Client) -> Result<Option<String>, Failure> 
 async fn create(path: &Path, globals: &GlobalArgs, client: &Client) -> Result<(), Failure> {
     let previous = current(client).await?;
     let identity = Identity::generate();
-    // The file is on disk first: the cluster must never encrypt to a key that exists nowhere.
+    // Write the file first: the cluster must never encrypt to a key that is not stored anywhere.
     write_identity(path, &identity).map_err(|error| {
         let failure = Failure::usage(format!("failed to create {}: {error}", path.display())).code(ERROR_CODE);
         match error.kind() {

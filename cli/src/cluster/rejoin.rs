@@ -1,4 +1,4 @@
-//! `flotilla cluster rejoin`: makes one node give up its store and join the cluster that has a leader.
+//! `flotilla cluster rejoin`: makes one node set its store aside and join the cluster that has a leader.
 
 use flotilla_api::v1::{RejoinReply, RejoinRequest};
 use serde_json::{Value, json};
@@ -12,9 +12,10 @@ use crate::{
 
 /// Make a node set its store aside and join again under a new id
 ///
-/// Nodes do this by themselves wherever a rule decides; an alarm names this command where none does. If `cluster recover`
-/// has split the cluster, the node joins the other side. Otherwise it gets a fresh copy of its own cluster's state. Its
-/// traffic continues, and `flotilla node diff` prints the changes that only the old store has.
+/// Nodes do this automatically when the right side is unambiguous; otherwise an alarm recommends this command. If
+/// `cluster recover` has split the cluster, the node joins the other side. Otherwise it gets a fresh copy of its own
+/// cluster's state. Its traffic continues, and `flotilla node diff` prints the changes that exist only in the old
+/// store.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla --addr 10.0.0.13 cluster rejoin --dry-run")]
@@ -22,7 +23,7 @@ pub(crate) struct Args {
     /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
-    /// Show what would happen, and change nothing
+    /// Show what would happen without changing anything
     #[arg(long)]
     dry_run: bool,
 }

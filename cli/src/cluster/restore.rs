@@ -1,4 +1,5 @@
-//! `flotilla cluster restore`: says what it will do, asks, does it, and waits until it serves.
+//! `flotilla cluster restore`: shows the plan, prompts for confirmation, restores the backup and waits until the apps
+//! are serving.
 
 use std::{
     io::{self, IsTerminal as _},
@@ -23,39 +24,39 @@ use crate::{
     output::Style,
 };
 
-/// Names of a list that is for reading.
+/// Maximum number of names printed per list in the plan.
 const LISTED_NAMES_MAX: usize = 20;
 
 /// Restore a backup: apps with their ports and history, balancers, secrets, certificates and users
 ///
 /// The cluster at --addr may be the one that wrote the file or a new one; a new one needs --recovery-key for secrets,
-/// certificates and users. Each app that differs is rolled out, so traffic continues. Nodes, and apps that the file does
-/// not have, are kept. The command names what it cannot restore, and is safe to repeat.
+/// certificates and users. Each app that differs is rolled out, so traffic continues. All nodes are kept, and so are
+/// apps that are not in the file. The command reports what it cannot restore, and is safe to repeat.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
-  flotilla cluster restore fra.flotilla --dry-run    what it would do
-  flotilla cluster restore fra.flotilla              asks for the name of the cluster
+  flotilla cluster restore fra.flotilla --dry-run    show what would change
+  flotilla cluster restore fra.flotilla              prompts for the cluster name
   flotilla cluster restore fra.flotilla --yes        for scripts
   flotilla cluster restore fra.flotilla --recovery-key fra.key --yes
 
-After the loss of all nodes: start one with an empty data directory, `flotilla cluster init --name fra`, then this.")]
+If all nodes are lost: start one with an empty data directory, run `flotilla cluster init --name fra`, then restore.")]
 pub(crate) struct Args {
-    /// What `cluster backup` wrote, or - for stdin
+    /// File written by `cluster backup`, or - for stdin
     #[arg(value_name = "FILE|-")]
     file: String,
     /// File with the recovery key, an age identity; it is used on this machine and never sent
     #[arg(long, value_name = "KEYFILE")]
     recovery_key: Option<PathBuf>,
-    /// The recovery key is lost: restore everything that does not need it
+    /// Restore everything that does not need the recovery key, for when the key is lost
     #[arg(long, conflicts_with = "recovery_key")]
     without_keys: bool,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
-    /// Show what would change, and change nothing
+    /// Show what would change without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Return when the changes are in the log
+    /// Return once the changes are committed, without waiting until the apps are serving
     #[arg(long, conflicts_with = "dry_run")]
     no_wait: bool,
 }
@@ -67,7 +68,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     let parts = |dry_run| backup::parts_with_key(&bytes, dry_run, key.clone());
     let mut client = globals.client();
     if !key.is_empty() {
-        // This fails in an open cluster, to which the data key would travel in clear text.
+        // This fails on an insecure cluster, to which the data key would be sent in plaintext.
         recovery_key::current(&client).await?;
     }
     let plan = send(globals, &client, parts(true)).await?;
@@ -85,8 +86,11 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         return Ok(if plan.missing.is_empty() { Exit::Done } else { Exit::Failed });
     }
     if plan.missing.is_empty() && !changes_anything(&plan) {
-        let text =
-            format!("= {} has all of it already: {}", plan.cluster_name, backup_file::describe(&backup.head));
+        let text = format!(
+            "= {} already matches the backup: {}",
+            plan.cluster_name,
+            backup_file::describe(&backup.head)
+        );
         globals.output.emit("Restored", || as_json(&plan), |_| text)?;
         plan.warnings.iter().for_each(|warning| globals.output.eprint(&warning_text(warning)));
         return Ok(Exit::Done);
@@ -99,7 +103,8 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         true => Exit::Done,
         false => apply::wait_and_report(globals, &mut client, &done.apps, wait).await?,
     };
-    // A node reports only now that another process holds a port, and the app then gets another one.
+    // Plan again for late warnings: a node reports only now that another process holds a port, and the app then gets a
+    // different one.
     let after = match args.no_wait {
         true => None,
         false => send(globals, &client, parts(true)).await.ok(),
@@ -109,14 +114,14 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     warnings.extend(later.filter(|warning| !done.warnings.contains(warning)));
     warnings.iter().for_each(|warning| globals.output.eprint(&warning_text(warning)));
     for missing in &done.missing {
-        globals.output.eprint(&format!("! {} did not come back: {}", missing.what, missing.why));
+        globals.output.eprint(&format!("! {} was not restored: {}", missing.what, missing.why));
     }
     if done.missing.is_empty() {
         return Ok(exit);
     }
-    let message = format!("{} of the backup did not come back", plural(done.missing.len(), "part"));
+    let message = format!("failed to restore {} of the backup", plural(done.missing.len(), "part"));
     Err(Failure::new(Exit::Failed, message)
-        .help("when what they need is there, run the same command again: it brings back the rest"))
+        .help("fix the causes above, then run the same command again to restore the rest"))
 }
 
 async fn send(
@@ -147,9 +152,10 @@ fn changes_anything(plan: &RestoreReply) -> bool {
 
 fn plan_heading(plan: &RestoreReply) -> String {
     let head = plan.head.clone().unwrap_or_default();
-    let relation = if head.cluster_id == plan.cluster_id { "which it is of" } else { "which is another one" };
+    let relation =
+        if head.cluster_id == plan.cluster_id { "which wrote it" } else { "which is a different cluster" };
     format!(
-        "This brings the backup of {}\ninto the cluster {}, {relation}.",
+        "This restores the backup of {}\ninto the cluster {}, {relation}.",
         backup_file::describe(&head),
         plan.cluster_name
     )
@@ -166,21 +172,21 @@ fn plan_text(plan: &RestoreReply, style: Style) -> String {
             lines.push(format!("{mark} {what}: {}", format_names(&names)));
         }
     };
-    line(style.green("+"), "apps that come back", apps_with(Outcome::Created));
-    line(style.yellow("~"), "apps that change, by a rollout", apps_with(Outcome::Changed));
-    line(style.yellow("~"), "balancers that are told again", plan.balancers.clone());
-    line("=".to_owned(), "apps that serve this already", apps_with(Outcome::Unchanged));
-    line(style.green("+"), "keys that come back", plan.keys.clone());
+    line(style.green("+"), "apps to restore", apps_with(Outcome::Created));
+    line(style.yellow("~"), "apps to update with a rollout", apps_with(Outcome::Changed));
+    line(style.yellow("~"), "balancers to restore", plan.balancers.clone());
+    line("=".to_owned(), "unchanged apps", apps_with(Outcome::Unchanged));
+    line(style.green("+"), "keys to restore", plan.keys.clone());
     line(style.green("+"), "users, with their certificates and tokens", plan.users.clone());
     line(style.yellow("~"), "overrides", plan.overrides.clone());
-    line("=".to_owned(), "apps that the file does not have, and that stay", plan.kept.clone());
-    line("=".to_owned(), "nodes", vec!["all stay, with their ids".to_owned()]);
+    line("=".to_owned(), "apps that are not in the backup and are kept", plan.kept.clone());
+    line("=".to_owned(), "nodes", vec!["all are kept, with their ids".to_owned()]);
     for missing in &plan.missing {
-        lines.push(format!("{} {} cannot come back now: {}", style.red("✗"), missing.what, missing.why));
+        lines.push(format!("{} {} cannot be restored now: {}", style.red("✗"), missing.what, missing.why));
     }
     lines.extend(plan.warnings.iter().map(warning_text));
     if plan.without_past {
-        let what = "some nodes run an older version, so versions of the past do not come back";
+        let what = "some nodes run an older version, so past app versions are not restored";
         lines.push(format!("{} {what}", style.yellow("!")));
     }
     lines.join("\n")
@@ -194,8 +200,8 @@ fn format_names(names: &[String]) -> String {
     }
 }
 
-/// Prints what a command is about to do. Without `--yes` the user has to type the name of the cluster: a "y" is too easily
-/// typed into the wrong terminal.
+/// Prints what a command is about to do. Without `--yes`, the user must type the cluster's name, because a "y" is too
+/// easily typed into the wrong terminal.
 pub(super) fn confirm(globals: &GlobalArgs, plan: &str, cluster: &str, yes: bool) -> Result<(), Failure> {
     if yes {
         globals.output.note(plan);
@@ -207,15 +213,17 @@ pub(super) fn confirm(globals: &GlobalArgs, plan: &str, cluster: &str, yes: bool
 
 fn confirm_from(cluster: &str, terminal: Option<impl io::BufRead>) -> Result<(), Failure> {
     let Some(mut terminal) = terminal else {
-        return Err(Failure::usage("nobody can be asked here, and nothing was changed")
-            .help("--yes does it without a question"));
+        return Err(Failure::usage(
+            "cannot ask for confirmation: stdin is not a terminal; nothing was changed",
+        )
+        .help("pass --yes to skip the confirmation"));
     };
-    eprintln!("Type the name of the cluster to go on: {cluster}");
+    eprintln!("Type the name of the cluster to continue: {cluster}");
     let mut input = String::new();
     terminal.read_line(&mut input)?;
     match input.trim() == cluster {
         true => Ok(()),
-        false => Err(Failure::new(Exit::Failed, "that is not its name, so nothing was changed")),
+        false => Err(Failure::new(Exit::Failed, "the cluster name does not match; nothing was changed")),
     }
 }
 

@@ -18,21 +18,21 @@ use crate::{
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Close an open cluster, while it serves
+/// Enable mTLS on an insecure cluster without downtime
 ///
-/// Every node gets a certificate, and calls the others over TLS. When all can be reached so, the cluster is closed: from then on
-/// people and programs on other machines need certificates, too. Yours is kept in ~/.config/flotilla. Until that last step
-/// nobody is refused, and --undo calls it off.
+/// Every node gets a certificate and connects to the others over TLS. Once all nodes are reachable that way, the
+/// cluster is secured (mTLS): from then on, users and programs on other machines also need certificates. Yours is saved
+/// in ~/.config/flotilla. Until that last step no client is rejected, and --undo cancels the process.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla --addr 10.0.0.1 cluster secure
   flotilla cluster secure --prepare         stops before the last step
   flotilla cluster secure --undo")]
 pub(crate) struct Args {
-    /// Give the nodes certificates, and refuse nobody yet
+    /// Issue certificates to the nodes, but do not require them yet
     #[arg(long)]
     prepare: bool,
-    /// Let the cluster be open as before
+    /// Cancel an unfinished change to mTLS and leave the cluster insecure
     #[arg(long, conflicts_with = "prepare")]
     undo: bool,
 }
@@ -61,11 +61,11 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         })
     };
     let context_name = save_context(true)?;
-    globals.output.note(format!("Your certificate is kept as context {context_name}"));
+    globals.output.note(format!("Your certificate is saved as context {context_name}"));
     if args.prepare {
         return report(globals, "securing");
     }
-    // With the certificate: the answer to the last step comes from a closed cluster.
+    // A new client picks up the certificate, which is needed because the cluster requires mTLS after the last step.
     let client = globals.client();
     let deadline = Instant::now() + globals.request_timeout();
     let mut last_waiting = Vec::new();
@@ -78,9 +78,11 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         if Instant::now() > deadline {
             return Err(Failure::new(
                 Exit::Failed,
-                format!("the cluster is still open: {}", waiting.join("; ")),
+                format!("the cluster is still insecure: {}", waiting.join("; ")),
             )
-            .help("`flotilla cluster secure` goes on, and `flotilla cluster secure --undo` calls it off"));
+            .help(
+                "run `flotilla cluster secure` to continue, or `flotilla cluster secure --undo` to cancel",
+            ));
         }
         if waiting != last_waiting {
             waiting.iter().for_each(|waiting| globals.output.note(format!("waiting: {waiting}")));
@@ -108,9 +110,9 @@ fn report(globals: &GlobalArgs, trust: &str) -> Result<Exit, Failure> {
         || json!({ "trust": trust }),
         |style| {
             let message = match trust {
-                "closed" => "the cluster is closed",
-                "securing" => "every node gets a certificate, and nobody is refused yet",
-                _ => "the cluster stays open",
+                "closed" => "the cluster is secured (mTLS)",
+                "securing" => "every node gets a certificate, but mTLS is not required yet",
+                _ => "the cluster stays insecure",
             };
             format!("{} {message}", style.green("✓"))
         },

@@ -1,4 +1,4 @@
-//! `flotilla cluster status`: who leads, who lags, and what may still break.
+//! `flotilla cluster status`: shows the leader, the replication lag and the remaining failure tolerance.
 
 use flotilla_api::v1::{ClusterStatusReply, ClusterStatusRequest, Node};
 
@@ -14,16 +14,16 @@ use crate::{
     watch::{CommandOutput, watch},
 };
 
-/// Show who leads, who lags, and how many nodes may still fail
+/// Show the leader, the replication lag, and how many more nodes may fail
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla cluster status
   flotilla cluster status --watch
   flotilla cluster status -o json | jq -r .leader
 
-Exits with 4 when no leader answers.")]
+Exits with 4 if no leader responds.")]
 pub(crate) struct Args {
-    /// Go on showing changes
+    /// Keep running and show every change
     #[arg(short, long)]
     watch: bool,
 }
@@ -31,10 +31,9 @@ pub(crate) struct Args {
 const COLUMNS: [&str; 9] =
     ["NODE", "ZONE", "ROLE", "STATE", "VERSION", "APPLIED", "BEHIND", "STORE", "CONNS"];
 
-const INSECURE_WARNING: &str = "this cluster is open: whoever reaches port 7400 of its nodes can change everything; `flotilla cluster \
-                    secure` closes it";
-const SECURING_WARNING: &str =
-    "this cluster is still open: `flotilla cluster secure` goes on with closing it, and --undo calls it off";
+const INSECURE_WARNING: &str = "this cluster is insecure: anyone who can reach port 7400 of its nodes can change everything; \
+                    enable mTLS with `flotilla cluster secure`";
+const SECURING_WARNING: &str = "this cluster is still insecure: run `flotilla cluster secure` to finish enabling mTLS, or add --undo to cancel";
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     if globals.has_regions() {
@@ -81,7 +80,7 @@ fn render(reply: &ClusterStatusReply, output: &Output) -> String {
     format!("{}\n{nodes}{}", render_summary(reply, output.stdout), render_warnings(reply, output.stdout))
 }
 
-/// What there is to say below the nodes, one line for each.
+/// Renders the alarms and warnings below the node table, one line each.
 fn render_warnings(reply: &ClusterStatusReply, style: Style) -> String {
     let problems = reply.troubles.iter().map(|problem| format!("{} {problem}\n", style.yellow("!")));
     let security_warning = match reply.trust.as_str() {
@@ -97,10 +96,10 @@ fn render_summary(reply: &ClusterStatusReply, style: Style) -> String {
     let (term, commit) = (reply.term, reply.commit);
     let answered_by = &reply.answered_by;
     if !is_from_leader(reply) {
-        // Nodes report to the leader alone; this one cannot tell who is up.
+        // Nodes report only to the leader, so the responding node does not know which nodes are up.
         let leader = match reply.leader {
             0 => style.red(&format!("{answered_by} knows no leader")),
-            _ => style.red(&format!("leader {} does not answer {answered_by}", reply.leader_name)),
+            _ => style.red(&format!("leader {} is unreachable from {answered_by}", reply.leader_name)),
         };
         return format!("{name}   {leader} (term {term})   {} voters   commit {commit}", reply.voters);
     }
@@ -120,7 +119,7 @@ fn render_summary(reply: &ClusterStatusReply, style: Style) -> String {
     )
 }
 
-/// Whether the node that answered leads. One that does not has asked the leader and got no answer.
+/// Whether the reply came from the leader. Another node replies itself only if it could not reach the leader.
 fn is_from_leader(reply: &ClusterStatusReply) -> bool {
     reply.leader != 0 && reply.answered_by == reply.leader_name
 }

@@ -1,4 +1,5 @@
-//! `flotilla cluster token …`: what lets nodes into a closed cluster that nobody can name before.
+//! `flotilla cluster token …`: manages join tokens, which admit nodes to a secured (mTLS) cluster without their
+//! addresses being known in advance.
 
 use std::time::Duration;
 
@@ -17,11 +18,11 @@ use crate::{
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokenCommand {
     Create(CreateArgs),
-    /// List invitations that are open: tokens, addresses, users who have no certificate yet
+    /// List pending invitations: tokens, invited addresses, and users who have no certificate yet
     #[command(after_help = "Examples:
   flotilla cluster token list")]
     List,
-    /// End an invitation before it expires
+    /// Revoke an invitation before it expires
     #[command(after_help = "Examples:
   flotilla cluster token revoke token-1f3a9c07")]
     Revoke {
@@ -30,9 +31,10 @@ pub(crate) enum TokenCommand {
     },
 }
 
-/// Print a token for `[join] token_file` of new nodes
+/// Create a join token for the `[join] token_file` of new nodes
 ///
-/// It says by what the cluster is known, so a node tells it to nobody else. The cluster keeps a digest of it alone.
+/// The token pins the cluster's CA, so a node never sends it to another cluster. The cluster stores only a digest of
+/// the token.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla cluster token create > join.token
@@ -65,13 +67,13 @@ async fn create(args: &CreateArgs, globals: &GlobalArgs) -> Result<Exit, Failure
         globals,
         &reply.token,
         &format!(
-            "for {nodes} within {}: a file that `[join] token_file` of node.toml names",
+            "valid for {nodes} within {}: save it to the file that `[join] token_file` in node.toml points to",
             format_granted_ttl(args.ttl, reply.ttl_ms)
         ),
     )
 }
 
-/// How long a token is valid. `reported_ms` is 0 from a leader of version 0.2, which silently grants at most 30 days.
+/// Formats how long a token is valid. `reported_ms` is 0 from a version 0.2 leader, which silently caps the TTL at 30 days.
 pub(super) fn format_granted_ttl(requested: Duration, reported_ms: u64) -> String {
     const DAY: u64 = 24 * 3600;
     let ttl = match reported_ms {
@@ -85,7 +87,7 @@ pub(super) fn format_granted_ttl(requested: Duration, reported_ms: u64) -> Strin
     }
 }
 
-/// Alone on stdout, so that it can go to a file.
+/// Prints the usage hint to stderr and only the token to stdout, so that the token can be redirected to a file.
 pub(super) fn print(globals: &GlobalArgs, token: &str, usage_hint: &str) -> Result<Exit, Failure> {
     globals.output.note(usage_hint);
     if !token.is_empty() {
@@ -128,7 +130,7 @@ async fn revoke(id: String, globals: &GlobalArgs) -> Result<Exit, Failure> {
     globals.output.emit(
         "TokenRevoked",
         || json!({ "id": id }),
-        |style| format!("{} nobody comes by {id} any more", style.green("✓")),
+        |style| format!("{} revoked {id}", style.green("✓")),
     )?;
     Ok(Exit::Done)
 }

@@ -1,4 +1,4 @@
-//! `flotilla cluster user …`: who may do what in a closed cluster.
+//! `flotilla cluster user …`: manages the users and roles of a secured (mTLS) cluster.
 
 use std::time::Duration;
 
@@ -17,11 +17,11 @@ use crate::{
 #[derive(Debug, Subcommand)]
 pub(crate) enum UserCommand {
     Add(AddArgs),
-    /// List the users, with what they may do
+    /// List the users and their roles
     #[command(after_help = "Examples:
   flotilla cluster user list")]
     List,
-    /// Take somebody's access away, at once and everywhere
+    /// Revoke a user's access immediately on all nodes
     #[command(after_help = "Examples:
   flotilla cluster user remove ann")]
     Remove {
@@ -29,34 +29,34 @@ pub(crate) enum UserCommand {
     },
 }
 
-/// Give somebody access, or another role to one who has it
+/// Add a user, or change the role of an existing user
 ///
-/// Prints a token, by which the user gets a certificate once, with `flotilla context add`.
+/// Prints a token that the user exchanges once for a certificate, with `flotilla context add`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla cluster user add ann --role admin
   flotilla cluster user add ci --role deployer --app web --app 'shop-*'
   flotilla cluster user add bob --role deployer --app team=shop
-  flotilla cluster user add ci --role deployer --uses 1000 --ttl 30d > ci.token      and there: FLOTILLA_TOKEN_FILE=ci.token
+  flotilla cluster user add ci --role deployer --uses 1000 --ttl 30d > ci.token      then set FLOTILLA_TOKEN_FILE=ci.token
 
-A viewer sees everything, a deployer changes apps, an operator nodes and balancers, too, an admin also who may do what.")]
+A viewer reads everything, a deployer changes apps, an operator also nodes and balancers, and an admin also users.")]
 pub(crate) struct AddArgs {
     name: String,
     #[arg(long, value_enum)]
     role: Role,
-    /// An app that a deployer may change, by name with `*`, or by a label as KEY=VALUE; may be repeated
+    /// App that a deployer may change: a name with optional `*` wildcards, or a KEY=VALUE label; may be repeated
     #[arg(long = "app", value_name = "APP")]
     apps: Vec<String>,
-    /// Confine the user to a team: its apps, secrets and certificates are all that the user sees and changes
+    /// Restrict the user to a team: the user can see and change only its apps, secrets and certificates
     #[arg(long)]
     team: Option<String>,
-    /// Take the user out of the team, so that the role applies to the whole fleet
+    /// Remove the user from the team, so that the role applies to the whole fleet
     #[arg(long, conflicts_with = "team")]
     no_team: bool,
-    /// How long the token holds
+    /// How long the token is valid
     #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = humantime::parse_duration)]
     ttl: Duration,
-    /// How many certificates it gives: for a program that begins with an empty home each time. The last 32 hold
+    /// How many certificates the token can issue, for jobs that start with an empty home directory; the last 32 stay valid
     #[arg(long, value_name = "COUNT", default_value_t = 1)]
     uses: u32,
 }
@@ -85,7 +85,7 @@ async fn add(args: AddArgs, globals: &GlobalArgs) -> Result<Exit, Failure> {
         Role::Admin => "admin",
     };
     let client = globals.client();
-    // A node that knows no teams would ignore the field, and create a user without limits.
+    // Look the team up first: a node without team support would ignore the field and create an unrestricted user.
     let team = match &args.team {
         Some(name) => team::describe(&client, name).await?.name,
         None => String::new(),
@@ -158,7 +158,7 @@ async fn remove(name: String, globals: &GlobalArgs) -> Result<Exit, Failure> {
     globals.output.emit(
         "UserRemoved",
         || json!({ "name": name }),
-        |style| format!("{} {name} has no access any more", style.green("✓")),
+        |style| format!("{} {name} no longer has access", style.green("✓")),
     )?;
     Ok(Exit::Done)
 }

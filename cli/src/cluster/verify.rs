@@ -12,7 +12,7 @@ use crate::{
     table::{self, number, text},
 };
 
-/// Check a backup, and say what is in it; no node is asked
+/// Verify a backup and show its contents, without contacting a node
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla cluster verify /var/backups/fra.flotilla
@@ -20,9 +20,9 @@ use crate::{
   ssh vault 'cat fra.flotilla' | flotilla cluster verify -
   flotilla cluster verify fra.flotilla -o json | jq -r '.apps[].name'
 
-Exits with 2 when the file is cut off, altered, of a newer version, or no backup, or when the recovery key does not fit.")]
+Exits with 2 if the file is truncated, modified, from a newer version or not a backup, or if the recovery key is wrong.")]
 pub(crate) struct Args {
-    /// What `cluster backup` wrote, or - for stdin
+    /// File written by `cluster backup`, or - for stdin
     #[arg(value_name = "FILE|-")]
     file: String,
     /// Also check that this recovery key decrypts the backup
@@ -50,13 +50,13 @@ pub(crate) fn run(args: &Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
         || backup_file::as_json(&backup),
         |style| {
             let head = &backup.head;
-            let mut out = format!("{} whole: {}\n", style.green("✓"), backup_file::describe(head));
+            let mut out = format!("{} intact: {}\n", style.green("✓"), backup_file::describe(head));
             out += &format!("  cluster {}, {}", head.cluster_id, plural(head.nodes.len(), "node"));
             out += &format!(" ({}), written by version {}\n", head.nodes.join(", "), head.version);
             out += &format!("{}\n", backup_file::describe_keys(head, style));
             if head.unled {
                 out += &format!(
-                    "{} {} knew no leader then: it may lack what came last\n",
+                    "{} {} had no leader at the time: the latest changes may be missing\n",
                     style.yellow("!"),
                     head.node
                 );

@@ -1,4 +1,4 @@
-//! `flotilla cluster promote|demote|transfer-leader`: who votes, and who leads.
+//! `flotilla cluster promote|demote|transfer-leader`: changes the Raft voters and transfers leadership.
 
 use flotilla_api::v1::set_node_request::Action;
 
@@ -8,10 +8,10 @@ use crate::{
     node::set,
 };
 
-/// Give a node a vote in the cluster
+/// Promote a node to a voter
 ///
-/// The fleet chooses up to five voters itself, spread over zones. A promoted node gets the vote of one that the fleet has
-/// chosen, as soon as it has caught up.
+/// The fleet automatically chooses up to five voters, spread across zones. Once it has caught up, a promoted node
+/// replaces one of the automatically chosen voters.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla cluster promote n4")]
@@ -20,10 +20,10 @@ pub(crate) struct Promote {
     node: String,
 }
 
-/// Take a node's vote
+/// Demote a voter to a learner
 ///
-/// The node goes on serving apps. Another node gets the vote if there is one; without one the cluster tolerates fewer
-/// failures. `flotilla cluster promote` gives the vote back.
+/// The node continues to serve apps. Another node becomes a voter if one is available; otherwise the cluster tolerates
+/// fewer failures. `flotilla cluster promote` makes the node a voter again.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla cluster demote n3")]
@@ -32,26 +32,26 @@ pub(crate) struct Demote {
     node: String,
 }
 
-/// Let another voter lead the cluster
+/// Transfer leadership to another voter
 ///
-/// Changes wait for a moment; traffic does not notice. A leader that is stopped does this by itself.
+/// Changes are delayed briefly; traffic is not affected. A leader does this automatically when it is stopped.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla cluster transfer-leader
   flotilla cluster transfer-leader n2")]
 pub(crate) struct TransferLeader {
-    /// Name or id of the next leader [default: the voter that is furthest]
+    /// Name or id of the new leader [default: the most up-to-date voter]
     node: Option<String>,
 }
 
 pub(crate) async fn promote(args: Promote, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    set::run(globals, args.node, Action::Promote, "gets a vote as soon as it has caught up").await
+    set::run(globals, args.node, Action::Promote, "becomes a voter as soon as it has caught up").await
 }
 
 pub(crate) async fn demote(args: Demote, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    set::run(globals, args.node, Action::Demote, "gives up its vote").await
+    set::run(globals, args.node, Action::Demote, "is being demoted to a learner").await
 }
 
 pub(crate) async fn transfer_leader(args: TransferLeader, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    set::run(globals, args.node.unwrap_or_default(), Action::Lead, "leads").await
+    set::run(globals, args.node.unwrap_or_default(), Action::Lead, "is now the leader").await
 }

@@ -1,4 +1,4 @@
-//! The key of a user, made here, and what a cluster gives for it.
+//! The user's key pair, and the client certificate that a cluster issues for it.
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use flotilla_api::v1::EnrolRequest;
@@ -14,40 +14,40 @@ use crate::{
 
 const RENEW_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The key of a user. It is made on this machine, and clusters see only its public half.
+/// A user's key pair. It is generated on this machine, and only the public key is sent to clusters.
 pub(crate) struct UserKey(KeyPair);
 
-/// What a cluster answers to somebody who gets access.
+/// The client certificate and cluster details that a user receives when access is granted.
 pub(crate) struct IssuedCredentials<'a> {
     pub(crate) cluster: &'a str,
-    /// What people call the cluster.
+    /// The cluster's display name, used as the name of the context.
     pub(crate) name: &'a str,
     pub(crate) user: &'a str,
-    /// Whether the cluster is still open, because its closing is not finished.
+    /// Whether the cluster is still insecure, because enabling mTLS has not finished.
     pub(crate) is_insecure: bool,
     pub(crate) addresses: Vec<String>,
-    /// The certificate of the cluster's authority (X.509, DER).
+    /// The cluster's CA certificate (X.509, DER).
     pub(crate) ca_certificate: &'a [u8],
     pub(crate) certificate: &'a [u8],
 }
 
 impl UserKey {
     pub(crate) fn generate() -> Result<Self, Failure> {
-        KeyPair::generate()
-            .map(Self)
-            .map_err(|err| Failure::new(crate::exit::Exit::Failed, format!("no key: {err}")))
+        KeyPair::generate().map(Self).map_err(|err| {
+            Failure::new(crate::exit::Exit::Failed, format!("failed to generate a key: {err}"))
+        })
     }
 
     fn from_context(context: &Context) -> Option<Self> {
         KeyPair::from_pem(&context.key).ok().map(Self)
     }
 
-    /// SubjectPublicKeyInfo (RFC 5280).
+    /// Returns the public key as a DER-encoded SubjectPublicKeyInfo (RFC 5280).
     pub(crate) fn public_key_der(&self) -> Vec<u8> {
         self.0.subject_public_key_info()
     }
 
-    /// Keeps what was given for it. Returns the name under which it is kept.
+    /// Saves this key and the credentials issued for it as a context. Returns the name of the context.
     pub(crate) fn save_context(&self, credentials: &IssuedCredentials<'_>) -> Result<String, Failure> {
         let context = Context {
             cluster: credentials.cluster.to_owned(),
@@ -62,15 +62,15 @@ impl UserKey {
     }
 }
 
-/// RFC 7468 §5.
+/// Encodes a DER certificate as PEM (RFC 7468 §5).
 fn certificate_pem(der: &[u8]) -> String {
     let text = BASE64_STANDARD.encode(der);
     let lines: Vec<&str> = (0..text.len()).step_by(64).map(|at| &text[at..text.len().min(at + 64)]).collect();
     format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
 }
 
-/// Gets a newer certificate for the same key, where a node has shown that it is time. The command that was asked for is done, so
-/// what goes wrong here waits for the next one.
+/// Renews the client certificate for the same key, if a connection to a node found that renewal is due. This runs after
+/// the user's command has finished, so errors are only logged and the next command retries.
 pub(crate) async fn renew() {
     let Some(address) = dial::take_renewal_address() else { return };
     let renewal = async {
@@ -96,7 +96,7 @@ pub(crate) async fn renew() {
     };
     match timeout(RENEW_TIMEOUT, renewal).await {
         Ok(Ok(())) => debug!(address, "certificate renewed"),
-        Ok(Err(failure)) => debug!(address, error = failure.message, "certificate not renewed yet"),
-        Err(_) => debug!(address, "certificate not renewed yet"),
+        Ok(Err(failure)) => debug!(address, error = failure.message, "failed to renew the certificate"),
+        Err(_) => debug!(address, "certificate renewal timed out"),
     }
 }

@@ -1,4 +1,4 @@
-//! Certificates of this user, one file for each cluster, which nobody else can read.
+//! Stores the user's credentials: one context file per cluster, readable only by the user.
 
 use std::{
     fs,
@@ -12,18 +12,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::exit::Failure;
 
-/// What it takes to speak to a closed cluster. The file of it is all that has to be taken to another machine.
+/// The credentials and addresses needed to connect to a secured (mTLS) cluster. Copying its file to another machine is
+/// enough to connect from there.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Context {
     pub(crate) cluster: String,
     pub(crate) user: String,
-    /// Whether the cluster is not closed yet, so that clear text will do.
+    /// Whether the cluster is still insecure, so that plaintext connections are allowed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_open: bool,
-    /// Addresses at which nodes of the cluster were seen; other nodes are known by their certificates.
+    /// Known addresses of the cluster's nodes. Nodes at other addresses are recognized by their certificates.
     pub(crate) addresses: Vec<String>,
-    /// The certificate of the cluster's authority. It is in PEM, like `certificate` and `key`.
+    /// The cluster's CA certificate. PEM-encoded, like `certificate` and `key`.
     pub(crate) authority: String,
     pub(crate) certificate: String,
     pub(crate) key: String,
@@ -35,23 +36,23 @@ pub(crate) struct Contexts {
     pub(crate) all: Vec<(String, Context)>,
 }
 
-/// File with the name of the context that is used by default.
+/// Name of the file that holds the name of the default context.
 const CURRENT_FILE: &str = "current";
 
-/// `None`: this user has no home, as services have none.
+/// Returns the directory of the context files, or `None` if the user has no home directory, as is common for services.
 pub(crate) fn directory() -> Option<PathBuf> {
     let set = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let config = set("XDG_CONFIG_HOME").or_else(|| set("HOME").map(|home| home.join(".config")))?;
     Some(config.join("flotilla/contexts"))
 }
 
-/// What `context use` has chosen.
+/// Returns the name of the context selected with `context use`.
 pub(crate) fn current() -> Option<String> {
     let name = fs::read_to_string(directory()?.join(CURRENT_FILE)).ok()?;
     Some(name.trim().to_owned()).filter(|name| !name.is_empty())
 }
 
-/// `None`: the node on this machine.
+/// Sets the default context. `None` clears it, so that commands connect to the local node.
 pub(crate) fn set_current(name: Option<&str>) -> Result<(), Failure> {
     let path = directory().ok_or_else(no_home_error)?.join(CURRENT_FILE);
     match name {
@@ -65,7 +66,8 @@ pub(crate) fn set_current(name: Option<&str>) -> Result<(), Failure> {
 }
 
 impl Contexts {
-    /// A file that is no context is left out, and said at `-v`: it must not keep its user from all other clusters.
+    /// Loads all context files. An invalid file is skipped and logged with `-v`, so that it does not block access to
+    /// the other clusters.
     pub(crate) fn load() -> Self {
         let Some(directory) = directory() else { return Self::default() };
         let Ok(files) = fs::read_dir(&directory) else { return Self::default() };
@@ -74,7 +76,7 @@ impl Contexts {
             match parse(&fs::read_to_string(&path).ok()?) {
                 Ok(context) => Some((name, context)),
                 Err(error) => {
-                    tracing::warn!(path = %path.display(), error = error, "this is no context");
+                    tracing::warn!(path = %path.display(), error = error, "skipping invalid context file");
                     None
                 }
             }
@@ -84,7 +86,8 @@ impl Contexts {
         Self { all }
     }
 
-    /// Certificates hold for a year, and are renewed after two thirds of it.
+    /// Whether the client certificate for `address` is due for renewal, based on the age of its context file.
+    /// Certificates are valid for a year and are renewed after two thirds of that.
     pub(crate) fn needs_renewal(&self, address: &str) -> bool {
         const RENEW_AFTER: Duration = Duration::from_secs(240 * 24 * 3600);
         let (Some(name), Some(directory)) = (self.secured_context_for(address), directory()) else {
@@ -94,12 +97,12 @@ impl Contexts {
         modified.is_ok_and(|modified| modified.elapsed().is_ok_and(|age| age > RENEW_AFTER))
     }
 
-    /// Whether there is a certificate for the cluster that has a node there, be it closed or not yet.
+    /// Whether any context lists `address`, whether its cluster is secured (mTLS) or still insecure.
     pub(crate) fn contains_address(&self, address: &str) -> bool {
         self.all.iter().any(|(_, context)| context.addresses.iter().any(|known| known == address))
     }
 
-    /// The closed cluster that has a node there.
+    /// Returns the name of the context for the secured (mTLS) cluster that has a node at `address`.
     pub(crate) fn secured_context_for(&self, address: &str) -> Option<&str> {
         let is_match =
             |context: &Context| !context.is_open && context.addresses.iter().any(|known| known == address);
@@ -107,7 +110,7 @@ impl Contexts {
         found.map(|(name, _)| name.as_str())
     }
 
-    /// The cluster is open after all.
+    /// Deletes the contexts of a cluster. Used when enabling mTLS is cancelled and the cluster stays insecure.
     pub(crate) fn remove_cluster(&self, cluster: &str) -> Result<(), Failure> {
         let directory = directory().ok_or_else(no_home_error)?;
         for (name, _) in self.all.iter().filter(|(_, context)| context.cluster == cluster) {
@@ -116,8 +119,10 @@ impl Contexts {
         Ok(())
     }
 
-    /// Keeps a context under `wanted`, or a name like it where another cluster has that. An address belongs to one cluster, so
-    /// those that had it lose it, and one that is left with none is forgotten: its cluster was made anew.
+    /// Saves a context under `preferred_name`, with a numeric suffix if another cluster uses that name. Returns the name.
+    ///
+    /// An address belongs to one cluster, so the context's addresses are removed from other contexts. A context that
+    /// has no address left is deleted, because its cluster has been recreated.
     pub(crate) fn save(mut self, preferred_name: &str, context: &Context) -> Result<String, Failure> {
         let directory = directory().ok_or_else(no_home_error)?;
         for (name, existing) in &mut self.all {
@@ -138,13 +143,13 @@ impl Contexts {
         let name = std::iter::once(preferred_name.to_owned())
             .chain(numbered)
             .find(is_free)
-            .expect("numbers do not end");
+            .expect("the range is unbounded");
         write(&directory, &name, context)?;
         Ok(name)
     }
 }
 
-/// Whether `name` is valid for a context. It has to be safe as the name of a file.
+/// Whether `name` is a valid context name. It must be safe to use as a file name.
 pub(crate) fn is_valid_name(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     !name.is_empty() && name.len() <= 64 && !name.starts_with('.') && name.bytes().all(is_allowed)
@@ -155,7 +160,7 @@ pub(crate) fn parse(text: &str) -> Result<Context, String> {
 }
 
 pub(crate) fn to_toml(context: &Context) -> String {
-    toml::to_string_pretty(context).expect("texts and a list of them are TOML")
+    toml::to_string_pretty(context).expect("a context always serializes to TOML")
 }
 
 pub(crate) fn path(directory: &Path, name: &str) -> PathBuf {
@@ -163,10 +168,10 @@ pub(crate) fn path(directory: &Path, name: &str) -> PathBuf {
 }
 
 pub(crate) fn no_home_error() -> Failure {
-    Failure::usage("there is no place for certificates: neither HOME nor XDG_CONFIG_HOME is set")
+    Failure::usage("cannot locate the contexts directory: neither HOME nor XDG_CONFIG_HOME is set")
 }
 
-/// Whole or not at all.
+/// Writes a context file atomically, with mode 0600.
 fn write(directory: &Path, name: &str, context: &Context) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     let new = directory.join(format!(".{name}.{}", std::process::id()));

@@ -1,4 +1,4 @@
-//! `flotilla debug dump`: one archive with what all nodes know, and without secrets.
+//! `flotilla debug dump`: writes one archive with diagnostics from all nodes, with secrets redacted.
 
 use std::{
     collections::BTreeSet,
@@ -22,17 +22,19 @@ use crate::{
     json, logs,
 };
 
-/// Most apps that are described one by one; the list has all of them.
+/// Maximum number of apps that get a detailed description. The app list always includes all apps.
 const DESCRIBED_APPS_MAX: usize = 200;
-/// Shortest value of a spec that is also removed from other texts, in bytes. Shorter ones are common words.
+/// Minimum length, in bytes, for a value redacted from a spec to be removed from other text too. Shorter values are
+/// often common words.
 const REDACTED_BYTES_MIN: usize = 6;
-/// Age of the oldest requests that are in the archive, in milliseconds.
+/// Maximum age of the access log records in the archive, in milliseconds.
 const LOGS_SINCE_MS: u64 = 15 * 60 * 1000;
 
-/// Collect what helps to find out what is wrong, for a bug report
+/// Collect diagnostics for a bug report
 ///
-/// One archive (tar.gz) from all nodes that answer: status, apps, rollouts, events, reports, metrics, logs, versions and
-/// settings. Keys, passwords, queries, header values and filter settings are left out; names, addresses and paths are in it.
+/// Writes one archive (tar.gz) with data from all reachable nodes: status, apps, rollouts, events, reports, metrics,
+/// logs, versions and settings. Keys, passwords, query strings, header values and filter settings are removed; names,
+/// addresses and paths are included.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla debug dump -o report.tar.gz
@@ -53,9 +55,9 @@ pub(crate) async fn run(_: Args, globals: &GlobalArgs) -> Result<Exit, Failure> 
     });
     let size = archive
         .write(&path)
-        .map_err(|err| Failure::new(Exit::Failed, format!("write {}: {err}", path.display())))?;
+        .map_err(|err| Failure::new(Exit::Failed, format!("failed to write {}: {err}", path.display())))?;
     for node in &unavailable {
-        globals.output.note(format!("nothing from {node}"));
+        globals.output.note(format!("no data from {node}"));
     }
     if path != Path::new("-") {
         globals.output.emit(
@@ -63,14 +65,14 @@ pub(crate) async fn run(_: Args, globals: &GlobalArgs) -> Result<Exit, Failure> 
             || json!({ "file": path, "files": archive.files.len(), "silent": unavailable }),
             |style| {
                 let summary = format!("{}, {}", plural(archive.files.len(), "file"), bytes(size));
-                format!("{} {} has {summary}; read it before you send it", style.green("✓"), path.display())
+                format!("{} wrote {} ({summary}); review it before sharing", style.green("✓"), path.display())
             },
         )?;
     }
     Ok(Exit::Done)
 }
 
-/// The content of the archive.
+/// The files of the archive, held in memory until it is written.
 #[derive(Default)]
 struct DumpArchive {
     files: Vec<(String, FileContent)>,
@@ -88,7 +90,7 @@ impl DumpArchive {
         self.files.push((name.to_owned(), FileContent::Text(text.to_owned())));
     }
 
-    /// Adds an answer, or why there is none.
+    /// Adds a JSON file with the response to a request, or with the error if the request failed.
     fn add_json(&mut self, name: &str, result: Result<Value, Failure>) {
         let mut value = result.unwrap_or_else(|failure| json!({ "error": failure.json() }));
         self.redact_specs(&mut value);
@@ -108,7 +110,7 @@ impl DumpArchive {
         }
     }
 
-    /// The text of a file, without anything that looks like a credential or was redacted from a spec.
+    /// Returns the text of a file, without values redacted from specs and without anything that looks like a credential.
     fn render(&self, content: &FileContent) -> String {
         match content {
             FileContent::Text(text) => scrub(&self.redact_text(text)).into_owned(),
@@ -130,7 +132,7 @@ impl DumpArchive {
     }
 
     fn redact_text(&self, text: &str) -> String {
-        // In reverse order a value comes before its prefixes.
+        // Reverse order replaces a value before any of its prefixes.
         let values = self
             .redacted
             .iter()
@@ -142,7 +144,7 @@ impl DumpArchive {
         })
     }
 
-    /// Returns the number of bytes that were written.
+    /// Writes the archive to `path`, or to stdout for `-`. Returns its compressed size in bytes.
     fn write(&self, path: &Path) -> io::Result<u64> {
         let out: Box<dyn Write> = match path == Path::new("-") {
             true => Box::new(io::stdout().lock()),
@@ -165,7 +167,7 @@ impl DumpArchive {
     }
 }
 
-/// Counts what goes through it.
+/// A writer that counts the bytes written.
 struct CountingWriter {
     out: Box<dyn Write>,
     bytes: u64,
@@ -183,7 +185,8 @@ impl Write for CountingWriter {
     }
 }
 
-/// What any node knows about the whole fleet. An answer that is missing is no reason to do without the others.
+/// Adds the fleet-wide state, which any node can provide. A failed request is recorded in its file and does not stop
+/// the others.
 async fn collect_fleet_state(client: &Client, archive: &mut DumpArchive) {
     archive.add("version.txt", &format!("flotilla {}\n", env!("CARGO_PKG_VERSION")));
     let apps = client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await;
@@ -225,7 +228,7 @@ async fn fetch_events(client: &Client) -> Result<Value, Failure> {
     Ok(json::list(&events, json::event))
 }
 
-/// The latest requests of apps with a log, without what visitors sent in queries and header fields.
+/// Fetches recent access log records of apps that have a log, with query strings and headers removed.
 async fn fetch_requests(client: &Client) -> Result<Value, Failure> {
     let request = WatchLogsRequest { since_ms: Some(LOGS_SINCE_MS), ..WatchLogsRequest::default() };
     let mut stream = client.read(async |channel| fleet(channel).watch_logs(request.clone()).await).await?;
@@ -242,7 +245,7 @@ async fn fetch_requests(client: &Client) -> Result<Value, Failure> {
     Ok(json::list(&records, logs::json))
 }
 
-/// What only a node itself knows. Returns those that said nothing, with the reason.
+/// Adds the files that each node provides about itself. Returns the nodes that did not respond, each with the reason.
 async fn collect_node_files(client: &Client, archive: &mut DumpArchive) -> Result<Vec<String>, Failure> {
     let mut stream = client.read(async |channel| fleet(channel).dump(DumpRequest {}).await).await?;
     let mut unavailable = Vec::new();

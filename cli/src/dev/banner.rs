@@ -1,4 +1,4 @@
-//! The text that `flotilla dev` prints once the fleet is up. Every command in it can be pasted as it stands.
+//! The banner that `flotilla dev` prints once the fleet is up. Every command in it can be pasted into a shell unchanged.
 
 use std::{
     env,
@@ -30,7 +30,7 @@ pub(super) struct Banner<'a> {
     pub(super) pids: Vec<u32>,
     pub(super) bootstrap_time: Duration,
     pub(super) demo: Option<Demo>,
-    /// Directory of the fleet's data if it is kept at the end; `None` if it is removed.
+    /// The fleet's data directory if it is kept on exit; `None` if it is deleted.
     pub(super) persistent_dir: Option<&'a Path>,
 }
 
@@ -60,21 +60,22 @@ impl Banner<'_> {
         let mut suggestions = Vec::new();
         if let Some(demo) = &self.demo {
             if let Some(url) = demo.addresses.first() {
-                suggestions.push((format!("curl http://{url}"), "again and again: the targets take turns"));
+                suggestions
+                    .push((format!("curl http://{url}"), "repeat to see requests spread over the targets"));
             }
             let apply =
                 format!("{program} app apply -f {}", shell_quote(&demo.next_spec_file.display().to_string()));
             suggestions.push((apply, "watch a rollout move traffic"));
         }
-        suggestions.push((format!("{program} cluster status"), "who leads, who follows"));
+        suggestions.push((format!("{program} cluster status"), "show the leader and the followers"));
         let all = self.layout.addresses().join(",");
-        suggestions.push((format!("export FLOTILLA_ADDR={all}"), "ask whichever node answers"));
+        suggestions.push((format!("export FLOTILLA_ADDR={all}"), "use any reachable node"));
         if let Some(pid) = self.leader_pid() {
-            suggestions.push((format!("kill -9 {pid}"), "lose the leader, keep the traffic"));
+            suggestions.push((format!("kill -9 {pid}"), "kill the leader; traffic continues"));
             if let Some(url) = self.follower_address() {
                 suggestions.push((
                     format!("curl http://{url}"),
-                    "the other nodes serve on; the lost one is back in 3 s",
+                    "the other nodes keep serving; the killed one restarts in 3 s",
                 ));
             }
         }
@@ -85,7 +86,7 @@ impl Banner<'_> {
         }
         lines.push(match self.persistent_dir {
             None => "Ctrl-C stops it and deletes its temporary directory.".to_owned(),
-            Some(dir) => format!("Ctrl-C stops it; the fleet stays in {}.", dir.display()),
+            Some(dir) => format!("Ctrl-C stops it; its data is kept in {}.", dir.display()),
         });
         lines.join("\n")
     }
@@ -126,7 +127,7 @@ impl Banner<'_> {
         self.pids.get(self.leader_index()?).copied().filter(|pid| *pid != 0)
     }
 
-    /// An address where the demo app still answers while the leader is gone.
+    /// Returns an address of the demo app on a node other than the leader, which keeps serving if the leader is killed.
     fn follower_address(&self) -> Option<SocketAddr> {
         let (leader, demo) = (self.leader_index()?, self.demo.as_ref()?);
         demo.addresses.iter().enumerate().find(|(node, _)| *node != leader).map(|(_, address)| *address)
@@ -138,7 +139,7 @@ fn timed_line(text: &str, elapsed: Duration, style: Style) -> String {
     format!("{} {text}{}{}", style.green("✓"), " ".repeat(gap), style.dim(&seconds(elapsed)))
 }
 
-/// The addresses as URLs, in short as `http://127.0.0.{1,2,3}:8080` where they differ only in their last number.
+/// Formats addresses as URLs, abbreviated to `http://127.0.0.{1,2,3}:8080` if they differ only in the last octet.
 fn urls(addresses: &[SocketAddr]) -> String {
     let same_port = addresses.windows(2).all(|pair| pair[0].port() == pair[1].port());
     match addresses {
@@ -151,8 +152,8 @@ fn urls(addresses: &[SocketAddr]) -> String {
     }
 }
 
-/// The command that calls this program from another terminal: by name if the shell finds it there, else by its full
-/// path; with the address of the fleet unless that is the default.
+/// Returns the command that runs this program from another terminal: its name if it is on `PATH`, otherwise its full
+/// path. Adds `--addr` unless the fleet is at the default address.
 fn program_invocation(addresses: &[String]) -> String {
     let exe =
         env::current_exe().and_then(|exe| exe.canonicalize()).unwrap_or_else(|_| PathBuf::from("flotilla"));
@@ -167,7 +168,7 @@ fn program_invocation(addresses: &[String]) -> String {
     }
 }
 
-/// Quotes `text` for a shell if it needs that. Single quotes keep every character (POSIX.1-2017 §2.2.2).
+/// Quotes `text` for a shell if necessary. Single quotes preserve every character (POSIX.1-2017 §2.2.2).
 fn shell_quote(text: &str) -> String {
     let safe = |char: char| char.is_ascii_alphanumeric() || "/._-+=:@%".contains(char);
     if text.chars().all(safe) { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
@@ -213,7 +214,7 @@ mod tests {
         let status = ClusterStatusReply::default();
         let text = banner(&layout, &status).render(Style::PLAIN);
         assert!(text.contains(" --addr 127.0.0.1:7600 cluster status"), "{text}");
-        assert!(!text.contains("kill"), "no leader, nobody to kill: {text}");
+        assert!(!text.contains("kill"), "no kill command is expected without a leader: {text}");
     }
 
     #[test]

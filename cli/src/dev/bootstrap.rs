@@ -1,4 +1,4 @@
-//! Makes the nodes of `flotilla dev` one cluster.
+//! Bootstraps a cluster from the nodes of `flotilla dev`.
 
 use flotilla_api::v1::{ClusterStatusReply, ClusterStatusRequest, InitRequest, InviteRequest, JoinRequest};
 use tokio::time::{Instant, sleep};
@@ -13,16 +13,16 @@ use crate::{
     exit::{Exit, Failure},
 };
 
-/// Error code of a node that belongs to a cluster already, because its data directory was kept.
+/// Error code from a node that already belongs to a cluster, as it does when its data directory is reused.
 const ALREADY_MEMBER: &str = "E0501";
 
-/// Makes the nodes one cluster, or waits until the cluster that was kept is complete again.
+/// Forms a cluster from the nodes, or waits until all members of the existing cluster are ready again.
 pub(super) async fn form_cluster(layout: &Layout) -> Result<ClusterStatusReply, Failure> {
     let deadline = Instant::now() + START_TIMEOUT;
     let [first, others @ ..] = layout.nodes.as_slice() else { unreachable!("there is at least one node") };
     ensure_member(first, deadline, async |client: &Client| {
-        // On Linux the cluster is closed: its user and root need no certificate on this machine, because the kernel
-        // says who they are.
+        // On Linux the cluster is secured (mTLS). The user who runs it and root need no certificate on this machine,
+        // because the kernel reports their user id.
         let open = !cfg!(target_os = "linux");
         let request = InitRequest { name: "dev".to_owned(), open, ..InitRequest::default() };
         client
@@ -36,7 +36,8 @@ pub(super) async fn form_cluster(layout: &Layout) -> Result<ClusterStatusReply, 
             let request = JoinRequest { addresses: vec![first.cluster.to_string()] };
             let join = async |channel| cluster(channel).join(request.clone()).await;
             match client.call_first_node(START_TIMEOUT, &join).await {
-                // Before Linux 5.10 a node cannot tell that a call is another node's own, and needs an invitation.
+                // Before Linux 5.10, a node cannot recognize connections from another local node, so the joining node
+                // must be invited.
                 Err(failure) if failure.message.contains("nobody has invited") => {
                     invite(first, node).await?;
                     client.call_first_node(START_TIMEOUT, &join).await.map(drop)
@@ -54,7 +55,7 @@ pub(super) async fn form_cluster(layout: &Layout) -> Result<ClusterStatusReply, 
         match result {
             Ok(status) if is_complete(&status, layout.nodes.len()) => return Ok(status),
             _ if Instant::now() > deadline => {
-                return Err(startup_failure("the nodes did not form a cluster in time"));
+                return Err(startup_failure("timed out waiting for the cluster to form"));
             }
             _ => sleep(POLL_INTERVAL).await,
         }
@@ -67,7 +68,7 @@ async fn invite(member: &NodeLayout, node: &NodeLayout) -> Result<(), Failure> {
     Client::new(&[member.cluster.to_string()]).write(START_TIMEOUT, invite).await.map(drop)
 }
 
-/// Asks one node to become a member, as soon as it answers. Succeeds for a node that is a member already.
+/// Sends an init or join request to a node, retrying while the node is starting. Succeeds if the node is already a member.
 async fn ensure_member(
     node: &NodeLayout,
     deadline: Instant,
@@ -85,7 +86,7 @@ async fn ensure_member(
         }
         if Instant::now() > deadline {
             return Err(startup_failure(&format!(
-                "{} did not come up in time: {}",
+                "timed out waiting for {} to start: {}",
                 node.name, failure.message
             )));
         }

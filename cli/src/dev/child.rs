@@ -1,4 +1,4 @@
-//! The nodes as child processes: started, watched, started again, stopped.
+//! Starts, supervises, restarts and stops the node processes of `flotilla dev`.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -24,13 +24,13 @@ use super::{
 };
 use crate::{args::GlobalArgs, exit::Failure};
 
-/// How long a node that ended stays down before it is started again: long enough to see the fleet carry on without it.
-/// With less, a leader that is killed is back before the others have elected another.
+/// Delay before a node that exited is restarted, long enough to watch the fleet operate without it. With a shorter
+/// delay, a killed leader would be back before the other nodes elect a new one.
 const RESTART_DELAY: Duration = Duration::from_secs(3);
-/// How long a node may take to stop before it is killed. It drains for two seconds (`layout.rs`) and then closes its
-/// store.
+/// How long a node may take to stop before it is killed. It drains for two seconds (see `layout.rs`) and then closes
+/// its store.
 const STOP_TIMEOUT: Duration = Duration::from_secs(6);
-/// Last lines of a node's log that are shown when the node did not start.
+/// Number of trailing log lines shown for a node that failed to start.
 const TAIL_LINES: usize = 5;
 
 pub(super) struct Children {
@@ -66,41 +66,40 @@ impl Children {
         self.nodes.iter().map(|node| node.pid().unwrap_or(0)).collect()
     }
 
-    /// Waits for the first node that ends, and says why it did. Cancel-safe.
+    /// Waits until any node exits, and returns a failure with the end of its log. Cancel-safe.
     pub(super) async fn wait_for_first_exit(&mut self) -> Failure {
         let (index, _) = self.next_event().await;
         let node = &self.nodes[index];
-        startup_failure(&format!("{} ended while it started\n{}", node.name, tail(&node.log)))
-            .help(format!("its log is {}", node.log.display()))
+        startup_failure(&format!("{} exited during startup\n{}", node.name, tail(&node.log)))
+            .help(format!("see the log at {}", node.log.display()))
     }
 
-    /// Starts nodes again when they end. Returns only when that fails.
+    /// Restarts nodes when they exit. Returns only if a restart fails.
     pub(super) async fn supervise(&mut self, globals: &GlobalArgs) -> Result<(), Failure> {
         loop {
             let (index, event) = self.next_event().await;
             let node = &mut self.nodes[index];
             match event {
                 Event::Exited(status) => {
-                    globals.output.note(format!(
-                        "! {} ended ({status}); it is started again in {RESTART_DELAY:?}",
-                        node.name
-                    ));
+                    globals
+                        .output
+                        .note(format!("! {} exited ({status}); restarting in {RESTART_DELAY:?}", node.name));
                     node.process = Process::Exited { restart_at: Instant::now() + RESTART_DELAY };
                 }
                 Event::RestartDue => {
                     node.process = Process::Running(spawn(&node.config_file, &node.log)?);
                     let pid = node.pid().unwrap_or(0);
-                    globals.output.note(format!("✓ {} is started again (pid {pid})", node.name));
+                    globals.output.note(format!("✓ {} restarted (pid {pid})", node.name));
                 }
             }
         }
     }
 
-    /// Lets the nodes finish what they are doing, and kills those that take too long.
+    /// Stops the nodes gracefully with SIGTERM, and kills those that have not exited after `STOP_TIMEOUT`.
     pub(super) async fn stop(self) {
         for node in &self.nodes {
             if let Some(pid) = node.pid().and_then(|pid| i32::try_from(pid).ok()) {
-                // The signal only fails for a process that has just ended.
+                // Sending the signal fails only if the process has just exited.
                 kill(Pid::from_raw(pid), Signal::SIGTERM).ok();
             }
         }
@@ -108,8 +107,8 @@ impl Children {
         while exits.next().await.is_some() {}
     }
 
-    /// Waits until a node ends or is due to be started again, and returns its index. Cancel-safe: waiting for a child
-    /// can be given up and begun again.
+    /// Waits until a node exits or is due for a restart, and returns its index with the event. Cancel-safe, because
+    /// `Child::wait` is.
     async fn next_event(&mut self) -> (usize, Event) {
         let mut events: FuturesUnordered<_> = self
             .nodes
@@ -147,7 +146,7 @@ impl Node {
         if let Process::Running(mut child) = self.process
             && timeout(STOP_TIMEOUT, child.wait()).await.is_err()
         {
-            // Killing fails only for a process that has ended.
+            // Killing fails only if the process has already exited.
             drop(child.kill().await);
         }
     }
@@ -162,20 +161,20 @@ impl Process {
             }
             Self::Running(child) => match child.wait().await {
                 Ok(status) => Event::Exited(status),
-                // The process is no longer a child: something else has waited for its end.
+                // The process is no longer a child: something else has reaped it.
                 Err(_) => Event::Exited(ExitStatus::default()),
             },
         }
     }
 }
 
-/// Starts `flotilla node run -f FILE` in a process group of its own, so that Ctrl-C reaches the parent alone, which
-/// stops the nodes in good order.
+/// Starts `flotilla node run -f FILE` in its own process group, so that Ctrl-C reaches only the parent, which then
+/// stops the nodes gracefully.
 fn spawn(file: &Path, log: &Path) -> Result<Child, Failure> {
     let log: File = OpenOptions::new().create(true).append(true).open(log)?;
     let mut command = Command::new(std::env::current_exe()?);
     command.arg("node").arg("run").arg("-f").arg(file);
-    // `FLOTILLA_…` variables are settings of the user's own node and would overrule those in `file`.
+    // `FLOTILLA_…` variables are meant for the user's own node, and would override the generated config file.
     for (name, _) in std::env::vars_os() {
         if name.to_str().is_some_and(|name| name.starts_with("FLOTILLA_")) {
             command.env_remove(name);

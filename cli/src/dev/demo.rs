@@ -1,4 +1,4 @@
-//! The demo app: three targets that say who they are, and two versions of a spec for them.
+//! The demo app: three targets that respond with their names, and two versions of its spec.
 
 use std::{
     convert::Infallible,
@@ -35,11 +35,11 @@ use crate::{
 
 pub(super) const APP: &str = "hello";
 const TARGET_COUNT: usize = 3;
-/// Most connections that one target serves at the same time; the next one waits.
+/// Maximum number of concurrent connections per target. Further connections wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 4096;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The demo app once it serves, as the banner describes it.
+/// Details of the running demo app, for the banner.
 pub(super) struct Demo {
     pub(super) addresses: Vec<SocketAddr>,
     pub(super) targets: usize,
@@ -48,7 +48,7 @@ pub(super) struct Demo {
     pub(super) elapsed: Duration,
 }
 
-/// Applies the app, and waits until it answers on every node.
+/// Applies the demo app, and waits until it responds on every node.
 pub(super) async fn start(
     client: &Client,
     layout: &Layout,
@@ -77,13 +77,13 @@ async fn apply(client: &Client, toml: &str) -> Result<(), Failure> {
         let rollout_ref = RolloutRef { app: app.app, generation: app.generation };
         let rollout = follow::wait_until_finished(client, &rollout_ref, deadline).await?;
         if rollout.state != "completed" {
-            return Err(startup_failure(&format!("the demo app does not serve: {}", rollout.reason)));
+            return Err(startup_failure(&format!("the demo app failed to roll out: {}", rollout.reason)));
         }
     }
     Ok(())
 }
 
-/// The targets of the demo app. They answer HTTP requests until this is dropped.
+/// The HTTP servers that are the targets of the demo app. They run until this value is dropped.
 pub(super) struct Targets {
     addresses: Vec<SocketAddr>,
     _accept_tasks: JoinSet<()>,
@@ -109,7 +109,7 @@ async fn accept(listener: TcpListener, name: String) {
             connections.join_next().await;
         }
         while connections.try_join_next().is_some() {}
-        // Accepting may fail because the process is out of descriptors; the next attempt may succeed.
+        // Accepting can fail if the process is out of file descriptors; a later attempt may succeed.
         let Ok((stream, _)) = listener.accept().await else {
             sleep(POLL_INTERVAL).await;
             continue;
@@ -120,7 +120,7 @@ async fn accept(listener: TcpListener, name: String) {
                 let reply = handle_request(&request, &name);
                 async { Ok::<_, Infallible>(reply) }
             });
-            // An error here means that the client went away, which is the client's business.
+            // An error here means that the client disconnected, which can be ignored.
             drop(http1::Builder::new().serve_connection(TokioIo::new(stream), reply).await);
         });
     }
@@ -132,15 +132,15 @@ fn handle_request(request: &Request<Incoming>, name: &str) -> Response<Full<Byte
         _ => format!("hello from {name}\n"),
     };
     let response = Response::builder().header(CONTENT_TYPE, "text/plain").header("x-target", name);
-    response.body(Full::from(body)).expect("the names of targets are header values")
+    response.body(Full::from(body)).expect("target names are valid header values")
 }
 
-/// The first version of the demo app. Nothing serves before it, so its rollout has nothing to wait for.
+/// Returns the first version of the demo spec. It has no previous version, so its rollout completes without waiting.
 fn spec(port: u16, targets: &[SocketAddr]) -> String {
-    spec_toml("Three targets that say who they are.", port, targets)
+    spec_toml("Three targets that respond with their names.", port, targets)
 }
 
-/// The next version of the demo app, for the user to apply: `target-1` gets no more traffic.
+/// Returns the second version of the demo spec, for the user to apply. It removes `target-1`.
 fn next_spec(port: u16, targets: &[SocketAddr]) -> String {
     spec_toml("The second version leaves target-1 out.", port, targets.get(1..).unwrap_or_default())
 }
@@ -155,7 +155,7 @@ fn spec_toml(description: &str, port: u16, targets: &[SocketAddr]) -> String {
     )
 }
 
-/// Waits until the demo app answers on every node, and returns the addresses where it does.
+/// Waits until the demo app responds on every node, and returns its addresses.
 async fn wait_until_serving(client: &Client, layout: &Layout) -> Result<Vec<SocketAddr>, Failure> {
     let request = ListPortsRequest { app: APP.to_owned() };
     let reply = client.read(async |channel| fleet(channel).list_ports(request.clone()).await).await?;
@@ -174,7 +174,7 @@ async fn wait_until_serving(client: &Client, layout: &Layout) -> Result<Vec<Sock
     for address in &addresses {
         while !responds_ok(*address).await {
             if Instant::now() > deadline {
-                return Err(startup_failure(&format!("the demo app does not answer at http://{address}")));
+                return Err(startup_failure(&format!("the demo app is not responding at http://{address}")));
             }
             sleep(POLL_INTERVAL).await;
         }

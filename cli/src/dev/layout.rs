@@ -1,8 +1,8 @@
 //! The addresses and ports of the nodes of `flotilla dev`.
 //!
-//! On Linux the whole of 127.0.0.0/8 is this machine, so each node gets an address of its own and
-//! apps have the same port on all of them. Where only 127.0.0.1 exists (macOS), the nodes share it,
-//! their own ports are offset, and the cluster chooses the ports of apps.
+//! On Linux all of 127.0.0.0/8 is local, so each node gets its own address, and an app has the same port on every node.
+//! Where only 127.0.0.1 exists (macOS), the nodes share it, their cluster and admin ports are offset, and the cluster
+//! assigns the ports of apps.
 
 use std::{
     io,
@@ -13,15 +13,15 @@ use std::{
 use super::port_owner::port_owner;
 use crate::exit::{Exit, Failure};
 
-/// Distance between the ports of two nodes that share an address.
+/// Offset between the ports of two nodes that share an address.
 const PORT_OFFSET: u16 = 10;
-/// Number of ports for apps that each node has, where all nodes share an address.
+/// Number of app ports per node when all nodes share an address.
 const POOL_SIZE: u16 = 1000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Layout {
     pub(super) nodes: Vec<NodeLayout>,
-    /// Whether every node has an address of its own; if not, all share 127.0.0.1.
+    /// Whether every node has its own address. If not, all share 127.0.0.1.
     pub(super) has_distinct_addresses: bool,
 }
 
@@ -61,22 +61,22 @@ impl Layout {
         Self { nodes: (1..=nodes).map(node).collect(), has_distinct_addresses }
     }
 
-    /// The gRPC addresses of all nodes, in their order.
+    /// Returns the gRPC addresses of all nodes, in order.
     pub(super) fn addresses(&self) -> Vec<String> {
         self.nodes.iter().map(|node| node.cluster.to_string()).collect()
     }
 
-    /// Where the first node shows the dashboard.
+    /// Returns the URL of the dashboard on the first node.
     pub(super) fn dashboard_url(&self) -> String {
         format!("http://{}/", self.nodes[0].admin)
     }
 
-    /// The port that the demo app asks for: `wanted`, or 0 (any free port) where the nodes cannot all have the same.
+    /// Returns the listen port of the demo app: `requested`, or 0 (any free port) if the nodes share an address.
     pub(super) fn demo_port(&self, requested: u16) -> u16 {
         if self.has_distinct_addresses { requested } else { 0 }
     }
 
-    /// Checks that all ports are free before anything is started. The failure names what is in the way.
+    /// Checks that all ports are free before anything is started. The error names the process that holds a port, if known.
     pub(super) fn check_free(&self, demo_port: Option<u16>) -> Result<(), Failure> {
         for node in &self.nodes {
             for (address, help) in [
@@ -100,10 +100,10 @@ impl Layout {
 }
 
 impl NodeLayout {
-    /// The content of the node's `node.toml`.
+    /// Returns the content of the node's `node.toml`.
     ///
-    /// All nodes share this machine's disk and processors, where an answer takes microseconds. So their election times
-    /// are short: they notice a dead leader three times faster than nodes that are far apart.
+    /// All nodes run on this machine, where a round trip takes microseconds, so the election timeouts are short. A
+    /// failed leader is detected three times faster than with the defaults.
     pub(super) fn config_toml(&self, data_dir: &Path) -> String {
         format!(
             "name = \"{}\"\nregion = \"dev\"\nzone = \"dev-{}\"\ndata_dir = {:?}\n\n\

@@ -1,13 +1,10 @@
-//! Makes sure that a child does not outlive its parent, however the parent ends.
-#![allow(
-    unsafe_code,
-    reason = "`pre_exec` runs between fork and exec, which only unsafe code can promise to survive"
-)]
+//! Ensures that a child process does not outlive its parent, however the parent exits.
+#![allow(unsafe_code, reason = "`pre_exec` is unsafe because its closure runs between fork and exec")]
 
 use tokio::process::Command;
 
-/// Asks the kernel to kill the child when the thread that starts it ends. The thread must live as
-/// long as the parent: here it is the main thread.
+/// Makes the kernel kill the child when the thread that spawns it exits (`PR_SET_PDEATHSIG`). That thread must live as
+/// long as the parent process; here it is the main thread.
 #[cfg(target_os = "linux")]
 pub(super) fn die_with_parent(command: &mut Command) {
     use nix::{
@@ -18,13 +15,13 @@ pub(super) fn die_with_parent(command: &mut Command) {
     let parent = Pid::this();
     let hook = move || {
         set_pdeathsig(Signal::SIGKILL)?;
-        // The parent may have ended before the kernel was asked.
+        // The parent may have exited before the signal was set.
         if getppid() == parent { Ok(()) } else { Err(Errno::ESRCH.into()) }
     };
-    // SAFETY: `ask` makes two system calls and allocates nothing, so it is async-signal-safe.
+    // SAFETY: `hook` makes two system calls and does not allocate, so it is async-signal-safe.
     unsafe { command.pre_exec(hook) };
 }
 
-/// Does nothing, because only Linux offers such a promise. Ctrl-C and SIGTERM stop the children all the same.
+/// Does nothing, because only Linux has a parent-death signal. Ctrl-C and SIGTERM still stop the children.
 #[cfg(not(target_os = "linux"))]
 pub(super) fn die_with_parent(_command: &mut Command) {}

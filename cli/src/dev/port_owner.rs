@@ -1,12 +1,12 @@
-//! Finds the process that listens at an address of this machine, as far as the kernel lets us see.
+//! Finds the process that listens on a local address, using /proc.
 
 use std::{
     fs,
     net::{Ipv4Addr, SocketAddrV4},
 };
 
-/// The process that listens at `address`, such as `pid 4711 (nginx)`. `None` where there is no /proc, and for processes
-/// of other users.
+/// Describes the process that listens on `address`, such as `pid 4711 (nginx)`. Returns `None` if there is no /proc, or
+/// if the process belongs to another user.
 pub(super) fn port_owner(address: SocketAddrV4) -> Option<String> {
     let inodes: Vec<String> = ["/proc/net/tcp", "/proc/net/tcp6"]
         .into_iter()
@@ -27,11 +27,11 @@ pub(super) fn port_owner(address: SocketAddrV4) -> Option<String> {
     Some(format!("pid {pid} ({})", name.trim()))
 }
 
-/// Inodes of the sockets that listen at `address`, from the content of /proc/net/tcp or /proc/net/tcp6.
+/// Returns the inodes of the sockets that listen on `address`, given the content of /proc/net/tcp or /proc/net/tcp6.
 ///
-/// In that table (proc(5)) the second field is `address:port` in hex, the fourth the state (0A is LISTEN), the tenth
-/// the inode. Addresses are in the byte order of the machine; an IPv4 address is the end of an IPv6 one, and one that
-/// is all zeros is every address.
+/// In that table (proc(5)), the second field is `address:port` in hex, the fourth is the state (0A is LISTEN), and the
+/// tenth is the inode. Addresses are in native byte order. An IPv4-mapped IPv6 address ends with the IPv4 address, and
+/// all zeros is the wildcard address.
 fn listening_inodes(table: &str, address: SocketAddrV4) -> Vec<String> {
     let port = format!("{:04X}", address.port());
     let to_hex = |ip: Ipv4Addr| format!("{:08X}", u32::from_ne_bytes(ip.octets()));

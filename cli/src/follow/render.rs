@@ -1,4 +1,4 @@
-//! A rollout in words: pure functions over what a node reports.
+//! Renders rollouts as text. These are pure functions of what a node reports.
 
 use std::time::Duration;
 
@@ -9,12 +9,12 @@ use crate::{
     output::Style,
 };
 
-/// How a rollout ended, as the user who asked for it sees it.
+/// The outcome of a finished rollout, as shown to the user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RolloutOutcome {
     Completed,
     RolledBack,
-    /// The rollout failed and stays where it is, because the spec says `auto_rollback = false`.
+    /// The rollout failed and was not rolled back, because the spec sets `auto_rollback = false`.
     Paused,
     Failed,
     /// The rollout was replaced by a later change of the app.
@@ -31,14 +31,14 @@ pub(crate) fn rollout_outcome(rollout: &Rollout) -> RolloutOutcome {
     }
 }
 
-/// The first line of a rollout: its app, versions, state and strategy.
+/// Renders the first line of a rollout: its app, versions, state and strategy.
 pub(crate) fn render_summary(rollout: &Rollout, style: Style) -> String {
     let strategy =
         if rollout.strategy.is_empty() { String::new() } else { format!("   {}", rollout.strategy) };
     format!("{}  {}   {}{}", style.bold(&rollout.app), versions(rollout), rollout.state, style.dim(&strategy))
 }
 
-/// How far a rollout is: a line per node, and what is waited for.
+/// Renders the progress of a rollout: one line per node, followed by what the rollout is waiting for.
 pub(crate) fn render_progress(rollout: &Rollout, style: Style) -> String {
     let mut lines = Vec::new();
     let width = rollout.steps.iter().map(|step| step.node.chars().count()).max().unwrap_or(0);
@@ -60,7 +60,7 @@ pub(crate) fn render_progress(rollout: &Rollout, style: Style) -> String {
     lines.join("\n")
 }
 
-/// The result of a finished rollout: how it ended and why, and what the user can do next.
+/// Renders the result of a finished rollout: the outcome, its reason, and suggested commands.
 pub(crate) fn render_result(rollout: &Rollout, elapsed: Duration, style: Style) -> String {
     let (app, version) = (&rollout.app, rollout.to_version);
     let took = clock_time(elapsed);
@@ -69,7 +69,7 @@ pub(crate) fn render_result(rollout: &Rollout, elapsed: Duration, style: Style) 
         RolloutOutcome::Completed => {
             let nodes = plural(rollout.steps.iter().filter(|step| step.step == "done").count(), "node");
             let next = if rollout.from_version == 0 {
-                format!("Look at it: flotilla app describe {app}")
+                format!("Details: flotilla app describe {app}")
             } else {
                 format!("Undo: flotilla app rollback {app}")
             };
@@ -91,12 +91,14 @@ pub(crate) fn render_result(rollout: &Rollout, elapsed: Duration, style: Style) 
         RolloutOutcome::Paused => {
             let done = rollout.steps.iter().filter(|step| step.step == "done").count();
             let (red, all) = (style.red("✗"), rollout.steps.len());
-            lines.push(format!("{red} {app} {version} failed after {took} and stands where it stood: on {done} of {all} nodes"));
+            lines.push(format!(
+                "{red} {app} {version} failed after {took} and is paused: done on {done} of {all} nodes"
+            ));
         }
         RolloutOutcome::Failed => {
             let serving = match rollout.from_version {
-                0 => "nothing served before".to_owned(),
-                from => format!("version {from} serves on"),
+                0 => "there is no previous version".to_owned(),
+                from => format!("version {from} is still serving"),
             };
             lines.push(format!("{} {app} {version} failed after {took}; {serving}", style.red("✗")));
         }
@@ -130,7 +132,7 @@ pub(crate) fn render_result(rollout: &Rollout, elapsed: Duration, style: Style) 
     lines.join("\n")
 }
 
-/// One line of `key=value` pairs for each thing that is new since `before`, for logs.
+/// Returns one logfmt line (`key=value` pairs) for each change since `before`.
 pub(crate) fn change_log_lines(before: Option<&Rollout>, current: &Rollout, time: &str) -> Vec<String> {
     let line =
         |rest: String| format!("time={time} app={} version={} {rest}", current.app, current.to_version);
@@ -138,7 +140,7 @@ pub(crate) fn change_log_lines(before: Option<&Rollout>, current: &Rollout, time
     for step in &current.steps {
         let previous =
             before.and_then(|before| before.steps.iter().find(|previous| previous.node == step.node));
-        // The readiness of a generation is no news any more once it has failed on the node.
+        // Once a step has failed, changes of its readiness are not worth a line.
         let readiness = |step: &RolloutStep| (step.step != "failed").then(|| step.readiness.clone());
         let same = previous.is_some_and(|previous| {
             (
@@ -185,7 +187,7 @@ pub(crate) fn change_log_lines(before: Option<&Rollout>, current: &Rollout, time
     lines
 }
 
-/// The reasons why nodes failed, each with all nodes that it applies to.
+/// Groups the failed nodes by the reason for their failure.
 fn failures_by_reason(rollout: &Rollout) -> Vec<(&str, Vec<&str>)> {
     let mut groups: Vec<(&str, Vec<&str>)> = Vec::new();
     let failed = rollout.steps.iter().filter(|step| step.step == "failed" && !step.detail.is_empty());
@@ -198,13 +200,13 @@ fn failures_by_reason(rollout: &Rollout) -> Vec<(&str, Vec<&str>)> {
     groups
 }
 
-/// Whether the reason of the rollout says more than the steps that failed say themselves.
+/// Whether the rollout has a reason that does not just repeat the reason of a failed step.
 fn has_distinct_reason(rollout: &Rollout) -> bool {
     !rollout.reason.is_empty()
         && !failures_by_reason(rollout).iter().any(|(reason, _)| rollout.reason.contains(reason))
 }
 
-/// Nodes of the app that are down. A rollout completes without them.
+/// Returns the nodes that are down and have not finished their step. A rollout completes without them.
 fn down_nodes(rollout: &Rollout) -> impl Iterator<Item = &str> {
     rollout.steps.iter().filter(|step| !step.live && step.step != "done").map(|step| step.node.as_str())
 }
@@ -237,26 +239,27 @@ fn status_text(step: &RolloutStep, style: Style) -> String {
     }
 }
 
-/// The digest of the spec that the node has ready or serves, and whether it is the one that was asked for.
+/// Renders the digest of the spec that the node has ready or is serving, and flags it if it differs from the expected
+/// digest.
 fn digest_text(step: &RolloutStep, style: Style) -> String {
     let short = step.digest.get(..12).unwrap_or(&step.digest);
     match (step.readiness.as_str(), step.digest_matches) {
         ("ready" | "serving", true) => format!("  {}", style.dim(&format!("digest {short}"))),
         ("ready" | "serving", false) if !short.is_empty() => {
-            format!("  {}", style.red(&format!("digest {short} is another")))
+            format!("  {}", style.red(&format!("digest {short} does not match")))
         }
         _ => String::new(),
     }
 }
 
-/// Whether every live node has the generation ready, or is further: what `--wait=ready` waits for.
+/// Whether the generation is ready, or further along, on every live node. This is the condition for `--wait=ready`.
 pub(crate) fn is_ready(rollout: &Rollout) -> bool {
     let mut live = rollout.steps.iter().filter(|step| step.live).peekable();
     let reached = |step: &RolloutStep| !matches!(step.step.as_str(), "preparing" | "failed");
     rollout.state == "progressing" && live.peek().is_some() && live.all(reached)
 }
 
-/// The nodes that are not done yet, each with what it reports.
+/// Lists the nodes that are not done yet, each with its status.
 pub(crate) fn pending_nodes(rollout: &Rollout) -> String {
     let pending = rollout.steps.iter().filter(|step| step.step != "done");
     let describe = |step: &RolloutStep| {
@@ -270,12 +273,12 @@ pub(crate) fn pending_nodes(rollout: &Rollout) -> String {
     pending.map(describe).collect::<Vec<_>>().join(", ")
 }
 
-/// The text without its digits, because a countdown is not news each second.
+/// Removes all digits from the text, so that a countdown is not reported as a change every second.
 fn without_digits(text: &str) -> String {
     text.chars().filter(|char| !char.is_ascii_digit()).collect()
 }
 
-/// A value as logfmt wants it: bare words as they are, everything else in quotes.
+/// Formats a logfmt value: simple words stay bare, and everything else is quoted.
 fn logfmt_value(text: &str) -> String {
     let bare =
         !text.is_empty() && text.chars().all(|char| char.is_ascii_alphanumeric() || "-_.:/".contains(char));
@@ -323,7 +326,7 @@ mod tests {
         assert_eq!(
             render_progress(&current, Style::PLAIN),
             "  ✓ n1  done        serving  digest 0123456789ab
-  ● n2  shifting    serving  digest 0123456789ab is another
+  ● n2  shifting    serving  digest 0123456789ab does not match
   · n3  preparing   preparing: probe `smoke`: HTTP 503, expected 200"
         );
         assert_eq!(
@@ -373,7 +376,7 @@ mod tests {
         check(&completed, "✓ web is at version 13 on 2 nodes (0:38). Undo: flotilla app rollback web");
 
         let first = Rollout { from_version: 0, to_version: 1, ..rollout("completed", done()) };
-        check(&first, "✓ web is at version 1 on 2 nodes (0:38). Look at it: flotilla app describe web");
+        check(&first, "✓ web is at version 1 on 2 nodes (0:38). Details: flotilla app describe web");
 
         let mut with_down_node = rollout("completed", done());
         with_down_node.steps[1] = RolloutStep { live: false, ..step("n2", "preparing", "unknown", "") };
@@ -405,7 +408,7 @@ mod tests {
         };
         check(
             &failed,
-            "✗ web 1 failed after 0:38; nothing served before
+            "✗ web 1 failed after 0:38; there is no previous version
   n1 n2: port 8080 is taken
   see  flotilla rollout events web      flotilla app describe web",
         );
@@ -415,7 +418,7 @@ mod tests {
         paused.reason = "n2: no".to_owned();
         check(
             &paused,
-            "✗ web 13 failed after 0:38 and stands where it stood: on 1 of 2 nodes
+            "✗ web 13 failed after 0:38 and is paused: done on 1 of 2 nodes
   n2: no
   see  flotilla rollout events web      flotilla app describe web      flotilla app rollback web",
         );
@@ -441,7 +444,7 @@ mod tests {
         let mut countdown = before.clone();
         countdown.waiting = vec!["n1: 4 s of 10 s".to_owned()];
         countdown.steps[0].detail = "for 4 s".to_owned();
-        assert!(change_log_lines(Some(&before), &countdown, "T").is_empty(), "a countdown is no news");
+        assert!(change_log_lines(Some(&before), &countdown, "T").is_empty(), "a countdown is not a change");
 
         let mut failed = rollout("rolling back", vec![step("n1", "failed", "rejected", "said \"no\"")]);
         failed.reason = "n1 rejected it".to_owned();

@@ -1,4 +1,4 @@
-//! Shows rollouts while they go on: redrawn on a terminal, line by line in a log.
+//! Displays rollout progress: redrawn in place on a terminal, and as log lines otherwise.
 
 use std::{cell::RefCell, collections::BTreeMap, time::Duration};
 
@@ -9,14 +9,14 @@ use jiff::Timestamp;
 use super::render::{change_log_lines, render_progress, render_summary};
 use crate::{exit::Failure, humanize::clock_time, output::Output};
 
-/// How often the elapsed time is redrawn although nothing else happens.
+/// How often the elapsed time is redrawn when nothing else changes.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Shows the progress of several rollouts at the same time.
 pub(super) struct ProgressDisplay {
     output: Output,
     entries: RefCell<BTreeMap<String, DisplayEntry>>,
-    /// Progress that is redrawn on a terminal; `None` in a log, and with `--quiet`.
+    /// The progress bars on a terminal; `None` if stderr cannot be animated, or with `--quiet`.
     live: Option<MultiProgress>,
 }
 
@@ -53,7 +53,7 @@ impl ProgressDisplay {
         entries.insert(rollout.app.clone(), DisplayEntry { rollout: rollout.clone(), bar });
     }
 
-    /// Removes the progress of `app`, and lets `say` write above the rollouts that are still moving.
+    /// Removes the progress bar of `app`, and calls `print` to write above the remaining bars.
     pub(super) fn finish(
         &self,
         app: &str,
@@ -82,7 +82,7 @@ fn new_progress_bar() -> ProgressBar {
     let style = ProgressStyle::with_template("{prefix}   {clock}\n{msg}")
         .expect("the template is a constant")
         .with_key("clock", |state: &ProgressState, out: &mut dyn std::fmt::Write| {
-            // If the terminal takes no more text, the time is not shown.
+            // On a write error, the elapsed time is omitted.
             out.write_str(&clock_time(state.elapsed())).ok();
         });
     let bar = ProgressBar::new_spinner().with_style(style);

@@ -10,23 +10,23 @@ use crate::{
     humanize::plural,
 };
 
-/// Check a node file, and the machine that it is for, without running a node
+/// Check a node config file and this machine, without running a node
 ///
-/// Shows everything that is wrong at once, and changes nothing, even while a node runs with the same file. Run it as
-/// the user that the node runs as, because rights to files depend on the user.
+/// Reports all problems at once and changes nothing, so it is safe while a node runs with the same file. Run it as the
+/// user that the node runs as, because file permissions depend on the user.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla node check -f /etc/flotilla/node.toml
   sudo -u flotilla flotilla node check -f node.toml
 
-Exits with 2 when something is wrong.")]
+Exits with 2 if there are problems.")]
 pub(crate) struct Args {
-    /// Settings of the node (TOML)
+    /// Node config file (TOML)
     #[arg(short, long, env = "FLOTILLA_NODE_FILE")]
     pub(super) file: PathBuf,
 }
 
-/// The result of a check.
+/// The result of checking a node config file.
 pub(super) struct CheckReport {
     pub(super) summary: String,
     pub(super) problems: Vec<String>,
@@ -38,7 +38,7 @@ pub(super) fn print_report(args: &Args, report: &CheckReport, globals: &GlobalAr
     let file = args.file.display();
     let text = |style: crate::output::Style| {
         let header = match problems.len() {
-            0 => format!("{} {file} can be used: {summary}\n", style.green("✓")),
+            0 => format!("{} {file} is valid: {summary}\n", style.green("✓")),
             count => format!("{file}: {}\n", plural(count, "problem")),
         };
         let problems = problems.iter().map(|problem| format!("{} {problem}\n", style.red("✗")));

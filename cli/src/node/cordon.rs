@@ -8,9 +8,9 @@ use crate::{
     exit::{Exit, Failure},
 };
 
-/// Stop giving new apps to a node
+/// Stop placing new apps on a node
 ///
-/// The node keeps the apps that it has, and their traffic.
+/// The node keeps its current apps and their traffic.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla node cordon n3")]
@@ -20,5 +20,5 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    set::run(globals, args.node, Action::Cordon, "gets no new apps").await
+    set::run(globals, args.node, Action::Cordon, "is cordoned: no new apps will be placed on it").await
 }

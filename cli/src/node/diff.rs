@@ -1,4 +1,4 @@
-//! `flotilla node diff`: the changes in a store that a node has set aside which the cluster lacks.
+//! `flotilla node diff`: shows the changes in a diverged node's old store that are missing from the cluster.
 
 use anyhow::Context as _;
 use flotilla_api::v1::ListLostChangesRequest;
@@ -12,10 +12,11 @@ use crate::{
     humanize::{local_time, plural, printable},
 };
 
-/// Print the apps that only a node's old store has, as specs for `app apply`
+/// Print the apps that exist only in a node's old store, as specs for `app apply`
 ///
-/// A node that has diverged from the cluster keeps its old store. This prints the apps that were applied in that history and
-/// differ from the cluster's. Its other changes, such as deletions, secrets and certificates, are listed on stderr.
+/// A node that has diverged from the cluster keeps its old store. This command prints the apps that were applied in
+/// that store and differ from the cluster's. Other changes in it, such as deletions, secrets and certificates, are
+/// listed on stderr.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla node diff n3 > lost.toml")]
@@ -41,12 +42,12 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         ));
     }
     for app in &lost.deleted_apps {
-        globals.output.note(format!("app {app} was deleted there: flotilla app delete {app}"));
+        globals.output.note(format!("app {app} was deleted in the old store: flotilla app delete {app}"));
     }
     let (store, apps) = (&lost.store, plural(lost.specs.len(), "app"));
     globals
         .output
-        .note(format!("{store} of node {} has {apps} that the cluster lacks or has otherwise", args.node));
+        .note(format!("{store} of node {} has {apps} missing from or different in the cluster", args.node));
     if !lost.specs.is_empty() {
         let specs: Result<Vec<_>, _> = lost.specs.iter().map(|spec| AppSpec::from_json(spec)).collect();
         print_file(&specs.context("failed to read a spec that the node sent")?, globals)?;

@@ -1,4 +1,4 @@
-//! `flotilla node drain`: shows each phase until the node is empty.
+//! `flotilla node drain`: drains a node, and prints each phase until the node is empty.
 
 use std::time::Duration;
 
@@ -16,19 +16,19 @@ use crate::{
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Move all traffic off a node without losing any of it
+/// Move all traffic off a node without dropping any
 ///
-/// Lame duck: load balancers are told, other nodes take over, and the node still serves. Quiet: the balancers have
-/// confirmed, and no new session begins. Draining: clients are asked to reconnect elsewhere, one after the other.
-/// Empty: no session is left, and the node gives its apps back. Sessions that are still open at the deadline are cut.
-/// `flotilla node undrain` cancels the drain in any phase.
+/// A drain has four phases. Lame duck: load balancers are notified and other nodes take over, while the node still
+/// serves. Quiet: the load balancers have confirmed, and no new sessions start. Draining: clients are gradually asked
+/// to reconnect elsewhere. Empty: no sessions are left, and the node releases its apps. Sessions that are still open at
+/// the deadline are force-closed. `flotilla node undrain` cancels the drain in any phase.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla node drain n3
-  flotilla node drain n3 --deadline 30s     sessions that last longer are cut
+  flotilla node drain n3 --deadline 30s     force-close sessions that last longer
   flotilla node drain n3 --no-wait
 
-Exits with 1 when connections were cut.")]
+Exits with 1 if connections were force-closed.")]
 pub(crate) struct Args {
     /// Name or id of the node; a prefix is enough if it matches no other node, current or removed
     node: String,
@@ -37,18 +37,18 @@ pub(crate) struct Args {
     /// Show each phase and return when the node is empty (the default)
     #[arg(long, overrides_with = "no_wait")]
     wait: bool,
-    /// Return when the drain has begun
+    /// Return as soon as the drain has started
     #[arg(long)]
     no_wait: bool,
 }
 
 #[derive(Debug, clap::Args)]
 pub(super) struct DrainOptions {
-    /// Time until the remaining sessions are cut; half of it is for the load balancers, half for the sessions
+    /// Time until the remaining sessions are force-closed; half of it is for the load balancers, half for the sessions
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = humantime::parse_duration)]
     pub(super) deadline: Duration,
-    /// How long the node must see no new session before it drains; longer than the load balancers' checks take to
-    /// notice
+    /// How long the node must receive no new sessions before it starts draining; set it longer than the load balancers'
+    /// health checks take to react
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = humantime::parse_duration)]
     pub(super) quiet_for: Duration,
 }
@@ -73,23 +73,23 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     let last_of = node.drain.as_ref().map(|drain| drain.last_of.clone()).unwrap_or_default();
     warn_if_last_node(globals, &node);
     if args.no_wait && !args.wait {
-        let text = format!("✓ {} gives its traffic up; look with: flotilla node list", node.name);
+        let text = format!("✓ {} is draining; check progress with: flotilla node list", node.name);
         globals.output.emit("Node", || json::node(&node), |_| text)?;
         return Ok(Exit::Done);
     }
     let mut node = match follow(&client, globals, node).await? {
         DrainOutcome::Finished(node) => node,
         DrainOutcome::Removed(name) => {
-            return Err(Failure::new(Exit::Failed, format!("{name} has left the cluster meanwhile")));
+            return Err(Failure::new(Exit::Failed, format!("{name} left the cluster during the drain")));
         }
         DrainOutcome::Detached => return Ok(Exit::Interrupted),
     };
-    // An empty node is no longer the last one of any app, so the apps from the start of the drain are shown.
+    // An empty node reports no apps in `last_of`, so restore the list from the start of the drain.
     if let Some(drain) = &mut node.drain {
         drain.last_of.clone_from(&last_of);
     }
     let Some(drain) = node.drain.clone() else {
-        return Err(Failure::new(Exit::Failed, format!("the drain of {} was called off", node.name)));
+        return Err(Failure::new(Exit::Failed, format!("the drain of {} was cancelled", node.name)));
     };
     let took = clock_time(started.elapsed());
     if drain.phase == "empty" {
@@ -98,29 +98,29 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
             false => format!(", and no node serves {}", format_app_names(&last_of)),
         };
         let text = format!(
-            "✓ {} is empty ({took}){unserved}. Take it back with: flotilla node undrain {}",
+            "✓ {} is empty ({took}){unserved}. Undo with: flotilla node undrain {}",
             node.name, node.name
         );
         globals.output.emit("Node", || json::node(&node), |_| text)?;
         return Ok(Exit::Done);
     }
     globals.output.json("Node", || json::node(&node))?;
-    globals.output.eprint(&format!("✗ {} was cut at the deadline ({took})", node.name));
+    globals.output.eprint(&format!("✗ sessions on {} were force-closed at the deadline ({took})", node.name));
     Ok(Exit::Failed)
 }
 
-/// Warns, even with `--quiet`, about apps that only this node serves and no other node may take.
+/// Warns, even with `--quiet`, about apps that only this node serves and that cannot be placed on another node.
 pub(super) fn warn_if_last_node(globals: &GlobalArgs, node: &Node) {
     let Some(drain) = node.drain.as_ref().filter(|drain| !drain.last_of.is_empty()) else { return };
     let (name, apps, mark) =
         (&node.name, format_app_names(&drain.last_of), globals.output.stderr.yellow("!"));
     globals.output.eprint(&format!(
-        "{mark} {name} is the last node that serves {apps}, and no other may take it: no client will be answered. \
-         Call it off with: flotilla node undrain {name}"
+        "{mark} {name} is the last node that serves {apps}, and no other node is eligible: client requests will fail. \
+         Cancel with: flotilla node undrain {name}"
     ));
 }
 
-/// The names of the first five apps, and how many more there are.
+/// Lists the names of the first five apps, and the number of remaining ones.
 fn format_app_names(apps: &[String]) -> String {
     const LISTED_MAX: usize = 5;
     let listed: Vec<String> = apps.iter().take(LISTED_MAX).map(|app| format!("`{app}`")).collect();
@@ -130,16 +130,16 @@ fn format_app_names(apps: &[String]) -> String {
     }
 }
 
-/// How following a drain ended.
+/// The result of following a drain.
 pub(super) enum DrainOutcome {
     Finished(Box<Node>),
     /// The node is no longer a member of the cluster. Holds its name.
     Removed(String),
-    /// The user pressed Ctrl-C; the drain goes on.
+    /// The user pressed Ctrl-C; the drain continues.
     Detached,
 }
 
-/// Prints one line for each phase and for each reason to wait, until the drain is over or was cancelled.
+/// Prints one line for each phase and each wait reason, until the drain finishes or is cancelled.
 pub(super) async fn follow(
     client: &Client,
     globals: &GlobalArgs,
@@ -155,29 +155,28 @@ pub(super) async fn follow(
             return Ok(DrainOutcome::Finished(Box::new(node)));
         };
         let current_line = progress_line(&node.name, drain);
-        // Lines that differ only in their numbers are skipped: a countdown would print one each second.
+        // Skip lines that differ only in their numbers; otherwise a countdown would print a line every second.
         if without_numbers(&current_line) != without_numbers(&last_line) {
             globals.output.note(&current_line);
             last_line = current_line;
         }
         if Instant::now() + POLL_INTERVAL > deadline {
-            let message = format!("{} is not empty within --timeout", node.name);
-            return Err(
-                Failure::new(Exit::Unreachable, message).help("the drain goes on: `flotilla node list`")
-            );
+            let message = format!("{} did not finish draining within --timeout", node.name);
+            return Err(Failure::new(Exit::Unreachable, message)
+                .help("the drain continues; see `flotilla node list`"));
         }
         // Both are cancel-safe.
         tokio::select! {
             () = sleep(POLL_INTERVAL) => {}
             _ = tokio::signal::ctrl_c() => {
                 globals.output.note(format!(
-                    "detached; the drain goes on. Call it off with: flotilla node undrain {}",
+                    "detached; the drain continues. Cancel it with: flotilla node undrain {}",
                     node.name
                 ));
                 return Ok(DrainOutcome::Detached);
             }
         }
-        // The drain goes on even while no node answers, so errors only cost time.
+        // The drain continues even while no node is reachable, so ignore errors and poll again.
         match set::fetch_node(client, node.id).await {
             Ok(Some(latest)) => node = latest,
             Ok(None) => return Ok(DrainOutcome::Removed(node.name)),
@@ -194,7 +193,7 @@ fn progress_line(node: &str, drain: &Drain) -> String {
     }
 }
 
-/// The line without its numbers, which stays the same during a countdown.
+/// Strips the numbers from a progress line, so that it compares equal during a countdown.
 fn without_numbers(line: &str) -> String {
     let digits = |c: char| c.is_ascii_digit();
     line.split(' ').map(|word| word.trim_matches('"').trim_matches(digits)).collect::<Vec<_>>().join(" ")

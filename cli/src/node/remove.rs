@@ -22,27 +22,27 @@ use crate::{
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
-/// Remove a node from the cluster for good
+/// Permanently remove a node from the cluster
 ///
-/// The node is drained, gives up its vote and leaves; then its process ends. Its id is never used again: to come back
-/// it needs an empty data directory. A dead node can only be removed with --force.
+/// The node is drained, stops being a voter and leaves the cluster; then its process exits. Its id is never reused, so
+/// it needs an empty data directory to join again. A dead node can only be removed with --force.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla node remove n3
-  flotilla node remove n3 --force --yes     it is dead and will not come back")]
+  flotilla node remove n3 --force --yes     remove a node that is permanently down")]
 pub(crate) struct Args {
     /// Name or id of the node; a prefix is enough if it matches no other node, current or removed, and does
     /// not end in a digit
     node: String,
     #[command(flatten)]
     terms: DrainOptions,
-    /// Remove the node without a drain; sessions that it still serves are cut
+    /// Remove the node without draining it; its open sessions are force-closed
     #[arg(long)]
     force: bool,
     /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
-    /// Return when the removal has begun
+    /// Return as soon as the removal has started
     #[arg(long)]
     no_wait: bool,
 }
@@ -58,13 +58,13 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     let (id, name) = (node.id, node.name.clone());
     warn_if_last_node(globals, &node);
     if args.no_wait {
-        let text = format!("✓ {name} is being removed; look with: flotilla node list");
+        let text = format!("✓ {name} is being removed; check progress with: flotilla node list");
         globals.output.emit("Node", || json::node(&node), |_| text)?;
         return Ok(Exit::Done);
     }
     match follow(&client, globals, node.clone()).await? {
         DrainOutcome::Finished(node) if node.drain.is_none() => {
-            return Err(Failure::new(Exit::Failed, format!("the removal of {name} was called off")));
+            return Err(Failure::new(Exit::Failed, format!("the removal of {name} was cancelled")));
         }
         DrainOutcome::Finished(_) => wait_until_removed(&client, globals, id, &name).await?,
         DrainOutcome::Removed(_) => {}
@@ -77,11 +77,11 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
 
 fn confirm(globals: &GlobalArgs, node: &str, force: bool) -> Result<(), Failure> {
     if !io::stdin().is_terminal() {
-        return Err(Failure::usage(format!("removing `{node}` needs --yes when nobody can be asked"))
+        return Err(Failure::usage(format!("removing `{node}` needs --yes when stdin is not a terminal"))
             .help(format!("flotilla node remove {node} --yes")));
     }
-    let force_note = if force { " at once, and cuts what it serves" } else { "" };
-    globals.output.eprint(&format!("This takes `{node}` out of the cluster for good{force_note}."));
+    let force_note = if force { " immediately, and force-closes its sessions" } else { "" };
+    globals.output.eprint(&format!("This permanently removes `{node}` from the cluster{force_note}."));
     globals.output.eprint("Remove it? [y/N]");
     let mut input = String::new();
     io::stdin().lock().read_line(&mut input)?;
@@ -91,8 +91,8 @@ fn confirm(globals: &GlobalArgs, node: &str, force: bool) -> Result<(), Failure>
     }
 }
 
-/// Waits until the node is no longer a member. Errors only cost time: when a leader leaves, the fleet is silent until
-/// another one is elected.
+/// Waits until the node is no longer a member. Errors are ignored: when the leader is removed, requests fail until a
+/// new one is elected.
 async fn wait_until_removed(
     client: &Client,
     globals: &GlobalArgs,
@@ -103,7 +103,9 @@ async fn wait_until_removed(
     while !matches!(set::fetch_node(client, id).await, Ok(None)) {
         if Instant::now() + POLL_INTERVAL > deadline {
             return Err(Failure::new(Exit::Unreachable, format!("{name} has not left within --timeout"))
-                .help("it leaves when the voters that stay are a majority that is alive: `flotilla cluster status`"));
+                .help(
+                    "removal needs a live majority among the remaining voters; see `flotilla cluster status`",
+                ));
         }
         sleep(POLL_INTERVAL).await;
     }

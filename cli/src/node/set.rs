@@ -1,4 +1,4 @@
-//! Requests that the verbs which change a node have in common.
+//! Requests shared by the subcommands that change a node's state.
 
 use flotilla_api::v1::{ListNodesRequest, Node, SetNodeRequest, set_node_request::Action};
 
@@ -9,7 +9,7 @@ use crate::{
     json,
 };
 
-/// Sends one change to a node's state, and returns the node as it is after that.
+/// Sends a change of a node's state, and returns the updated node.
 pub(super) async fn set(
     client: &Client,
     globals: &GlobalArgs,
@@ -21,7 +21,7 @@ pub(super) async fn set(
         .await
 }
 
-/// Runs a verb whose change is complete as soon as the cluster has agreed on it, and prints the result.
+/// Runs a subcommand whose change is complete once it is committed, and prints the node's name followed by `message`.
 pub(crate) async fn run(
     globals: &GlobalArgs,
     node: String,
@@ -35,7 +35,7 @@ pub(crate) async fn run(
     Ok(Exit::Done)
 }
 
-/// Asks for the node as it is now; `None` when it is no longer a member.
+/// Fetches the current state of a node. Returns `None` if it is no longer a member.
 pub(super) async fn fetch_node(client: &Client, id: u64) -> Result<Option<Node>, Failure> {
     let reply = client.read(async |channel| fleet(channel).list_nodes(ListNodesRequest {}).await).await?;
     Ok(reply.nodes.into_iter().find(|node| node.id == id))

@@ -8,7 +8,7 @@ use crate::{
     exit::{Exit, Failure},
 };
 
-/// Let a cordoned node get new apps again
+/// Allow new apps to be placed on a cordoned node again
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla node uncordon n3")]
@@ -18,5 +18,5 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    set::run(globals, args.node, Action::Uncordon, "gets apps again").await
+    set::run(globals, args.node, Action::Uncordon, "is uncordoned: new apps can be placed on it").await
 }

@@ -10,8 +10,8 @@ use crate::{
 
 /// Cancel the drain of a node, in any phase
 ///
-/// Before the drain is over, the node still has all its apps and takes traffic again at once. After that it gets its
-/// apps back as soon as their old ports have closed.
+/// If the drain has not finished, the node still has all its apps and takes traffic again immediately. Otherwise its
+/// apps are placed on it again as soon as their old ports have closed.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla node undrain n3")]

@@ -1,4 +1,4 @@
-//! `flotilla node upgrade`: another binary takes over, and no client notices.
+//! `flotilla node upgrade`: hot-restarts the local node with a new binary, without affecting clients.
 
 use std::path::PathBuf;
 
@@ -10,24 +10,24 @@ use crate::{
     exit::{Exit, Failure},
 };
 
-/// Let another binary take over the node of this machine, without closing a port or a session
+/// Hot-restart the local node with a new binary, without closing any port or session
 ///
-/// The new process gets the listening sockets of the old one and prepares everything that serves. Only then it takes over, and
-/// the old one finishes its sessions. If anything goes wrong before, the old one goes on, and the command says why. Settings in
-/// the node file are read anew; `workers` stays as it is until a restart.
+/// The new process inherits the listening sockets and prepares all apps that are being served. Only then does it take
+/// over, while the old process drains its sessions. If anything fails before that, the old process keeps running and
+/// this command reports the error. The node config file is reloaded; a change of `workers` needs a full restart.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
-  flotilla node upgrade                        # after the binary, or node.toml, was replaced
+  flotilla node upgrade                        # after replacing the binary or node.toml
   flotilla node upgrade --binary /opt/flotilla-0.3/flotilla
-  systemctl reload flotilla                    # the same")]
+  systemctl reload flotilla                    # the same, through systemd")]
 pub(crate) struct Args {
-    /// The program that takes over [default: the one that the node was started from]
+    /// Path of the new binary [default: the path that the node was started from]
     #[arg(long, value_name = "PATH")]
     binary: Option<PathBuf>,
-    /// Settings of the node (TOML), for its data directory
+    /// Node config file (TOML), used to find the data directory
     #[arg(short, long, env = "FLOTILLA_NODE_FILE")]
     file: Option<PathBuf>,
-    /// Where the node keeps what the cluster agreed on [default: /var/lib/flotilla]
+    /// Data directory of the node [default: /var/lib/flotilla]
     #[arg(long, env = "FLOTILLA_DATA_DIR", value_name = "DIR")]
     data_dir: Option<PathBuf>,
 }

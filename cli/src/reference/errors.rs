@@ -1,11 +1,11 @@
-//! `docs/errors.md`, from the texts of `flotilla explain`.
+//! Generates `docs/errors.md` from the texts of `flotilla explain`.
 
 use std::fmt::Write as _;
 
 use super::{cell, check_page};
 use crate::explain::pages;
 
-/// The heading for a code, by its letter and its first two digits.
+/// Returns the section heading for an error code, based on its letter and first two digits.
 fn group(code: &str) -> &'static str {
     match &code[..3] {
         "E01" => "Invalid specs",

@@ -1,4 +1,4 @@
-//! The tables of `docs/app-spec.md` and `docs/node.md`, from the annotated TOML files that have every field.
+//! Generates the tables of `docs/app-spec.md` and `docs/node.md` from the annotated TOML files that list every field.
 
 use std::{fmt::Write as _, fs};
 
@@ -54,8 +54,8 @@ fn row(field: &Field<'_>, table: &Table<'_>) -> String {
     format!("| {name} | {default} | {example} | {} |\n", capitalize(&description(field)))
 }
 
-/// The comment without the list of alternatives, which has a column of its own. A text that is about the only
-/// alternative keeps it as its subject.
+/// Returns a field's comment without the list of alternative values, which has its own column. If the comment describes
+/// the only alternative, that value is kept as a prefix.
 fn description(field: &Field<'_>) -> String {
     let alternatives = field.alternatives();
     let Some(rest) = field.comment.strip_prefix(&format!("or {}", alternatives.join(", "))) else {
@@ -103,7 +103,7 @@ fn the_page_of_node_settings_has_the_real_defaults_and_valid_examples() {
         }
         toml::from_str(&text).unwrap()
     };
-    // These have no default that works everywhere, or switch their table on.
+    // These fields have no default that works everywhere, or they enable their section.
     let is_needed =
         |field: &Field<'_>| field.kind == Kind::Required || ["advertise", "endpoint"].contains(&field.name);
     let without: Config = file(&is_needed).resolve().unwrap();

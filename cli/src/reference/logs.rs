@@ -1,4 +1,4 @@
-//! The tables of `docs/logs.md`, from the doc comments of the access log's fields and end reasons.
+//! Generates the tables of `docs/logs.md` from the doc comments of the access log's fields and end reasons.
 
 use std::{fmt::Write as _, fs};
 
@@ -6,7 +6,8 @@ use flotilla_node::proxy::{config::LogField, log::Reason};
 
 use super::{cell, check_page, repo_path};
 
-/// Returns a row for each word, with the doc comment of the variant that the source file declares as `Name "word",`.
+/// Returns a table row for each name, with the doc comment of the variant that the source file declares as `Variant
+/// "name",`.
 fn rows(source: &str, names: impl Iterator<Item = &'static str>) -> String {
     let source = fs::read_to_string(repo_path(source)).unwrap();
     let mut text = String::new();

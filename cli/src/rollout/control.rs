@@ -1,4 +1,4 @@
-//! `flotilla rollout pause`, `resume`, `promote` and `abort`: steer a rollout that is under way.
+//! `flotilla rollout pause`, `resume`, `promote` and `abort`: control a rollout that is in progress.
 
 use flotilla_api::v1::{SteerRolloutRequest, steer_rollout_request::Word};
 
@@ -15,12 +15,12 @@ use crate::{
 pub(crate) struct RolloutSelector {
     /// Name of the app
     app: String,
-    /// Refuse unless the app is at this version
+    /// Fail unless the app is at this version
     #[arg(long, value_name = "N")]
     if_version: Option<u64>,
 }
 
-/// Pause a rollout and leave the traffic as it is
+/// Pause a rollout, keeping the current traffic split
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla rollout pause web")]
@@ -29,7 +29,7 @@ pub(crate) struct PauseArgs {
     pub(super) target: RolloutSelector,
 }
 
-/// Continue a paused rollout and try again what failed
+/// Resume a paused rollout and retry the failed steps
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla rollout resume web && flotilla rollout status web --watch")]
@@ -38,11 +38,11 @@ pub(crate) struct ResumeArgs {
     pub(super) target: RolloutSelector,
 }
 
-/// Continue a rollout that waits to be promoted (auto_promote = false)
+/// Promote a rollout that is waiting for manual promotion (auto_promote = false)
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla rollout promote web
-  flotilla rollout promote web --full      without the bakes and gates that are left")]
+  flotilla rollout promote web --full      skip the remaining bakes and gates")]
 pub(crate) struct PromoteArgs {
     #[command(flatten)]
     pub(super) target: RolloutSelector,
@@ -51,7 +51,7 @@ pub(crate) struct PromoteArgs {
     pub(super) full: bool,
 }
 
-/// Abort a rollout and return to the version before it
+/// Abort a rollout and roll back to the previous version
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla rollout abort web && flotilla rollout status web --watch")]

@@ -36,7 +36,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     Ok(Exit::Done)
 }
 
-/// Asks for the newest rollout of every app, or for all known rollouts of `app`.
+/// Fetches the newest rollout of every app, or all known rollouts of `app`.
 pub(super) async fn fetch_rollouts(client: &Client, app: Option<&str>) -> Result<Vec<Rollout>, Failure> {
     let app = app.unwrap_or_default();
     let request = ListRolloutsRequest { app: app.to_owned() };

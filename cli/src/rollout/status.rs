@@ -1,4 +1,4 @@
-//! `flotilla rollout status`: shows how far rollouts are and what they wait for.
+//! `flotilla rollout status`: shows the progress of rollouts and what they are waiting for.
 
 use flotilla_api::v1::Rollout;
 use serde_json::json;
@@ -12,12 +12,12 @@ use crate::{
     output::Style,
 };
 
-/// Show how far rollouts are and what they wait for
+/// Show the progress of rollouts and what they are waiting for
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
-  flotilla rollout status                  every rollout that has not finished
-  flotilla rollout status web              the newest of one app
-  flotilla rollout status web --watch      until it has finished; 1 if it did not succeed")]
+  flotilla rollout status                  all unfinished rollouts
+  flotilla rollout status web              the newest rollout of one app
+  flotilla rollout status web --watch      wait until it finishes; exit with 1 if it fails")]
 pub(crate) struct Args {
     /// Show only the newest rollout of this app
     app: Option<String>,
@@ -34,7 +34,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         None => all.into_iter().filter(|rollout| !rollout.finished || rollout.state == "paused").collect(),
     };
     if selected.is_empty() {
-        globals.output.note("no rollout is on its way; `flotilla rollout list` shows the last ones");
+        globals.output.note("no rollout is in progress; `flotilla rollout list` shows the most recent ones");
     }
     if args.watch && !selected.is_empty() {
         let rollout_refs = selected

@@ -1,4 +1,4 @@
-//! Files that a spec names beside itself: the pages for errors, and the modules of filters.
+//! Reads the files that a spec refers to: error pages and filter modules.
 
 use std::{
     fs::{self, File},
@@ -6,23 +6,23 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-/// The path of a file that the spec in `spec` names. Files elsewhere are not read: whoever writes specs for others to
-/// apply, in a repository for example, would get to see them.
+/// Resolves `file` relative to the directory of the spec file `spec`. Absolute paths and `..` are rejected, because
+/// they would let the author of a spec, for example in a repository, read the files of the user who applies it.
 pub(super) fn resolve_path(spec: &str, file: &str) -> Result<PathBuf, String> {
     let is_allowed = |part| matches!(part, Component::Normal(_) | Component::CurDir);
     match Path::new(file).components().all(is_allowed) {
         true => Ok(Path::new(spec).parent().unwrap_or(Path::new("")).join(file)),
-        false => Err(format!("`{file}` is neither beside the spec nor in a folder below it")),
+        false => Err(format!("`{file}` must be a relative path inside the directory of the spec")),
     }
 }
 
-/// Reads a regular file of at most so many bytes.
+/// Reads a regular file of at most `bytes_max` bytes.
 pub(super) fn read(path: &Path, bytes_max: usize) -> Result<Vec<u8>, String> {
     let name = path.display();
-    let read_error = |error| format!("read {name}: {error}");
+    let read_error = |error| format!("failed to read {name}: {error}");
     // Opening a pipe would block.
     if !fs::metadata(path).map_err(read_error)?.is_file() {
-        return Err(format!("read {name}: not a regular file"));
+        return Err(format!("failed to read {name}: not a regular file"));
     }
     let mut content = Vec::new();
     File::open(path)
@@ -50,8 +50,8 @@ mod tests {
         assert_eq!(read("pages/sorry.html").unwrap(), b"<h1>Sorry</h1>");
         let absolute = dir.path().join("secret").display().to_string();
         for (file, expected) in [
-            ("../secret", "neither beside the spec"),
-            (&*absolute, "neither beside the spec"),
+            ("../secret", "must be a relative path inside"),
+            (&*absolute, "must be a relative path inside"),
             ("none.html", "No such file"),
             ("pages", "not a regular file"),
             ("large", "is larger than 64 KiB"),

@@ -1,4 +1,4 @@
-//! Sees whether anything in a folder has changed.
+//! Takes snapshots of directories to detect changes.
 
 use std::{
     fs, io,
@@ -9,31 +9,31 @@ use std::{
 
 use tokio::time::sleep;
 
-/// How long a folder must stay as it is before it is read: a checkout writes its files one by one.
+/// How long a directory must stay unchanged before it is read, because a checkout writes its files one by one.
 const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(500);
-/// How deep pages for errors may lie below the specs that name them.
+/// Maximum depth of subdirectories to scan. They may hold files that specs refer to, such as error pages.
 const DEPTH_MAX: usize = 4;
-/// Most files that are looked at. A folder with more of them is not one of specs.
+/// Maximum number of files to scan. With more files, the scan fails: it is unlikely to be a directory of specs.
 const FILES_MAX: usize = 100_000;
 
-/// The state of all files of some folders, or why they cannot be read.
+/// The stamps of all files in a set of directories, or the error from reading them.
 pub(super) type Snapshot = Result<Vec<FileStamp>, String>;
 
-/// A file with its inode, its length, and when it was written; `None`: a link to nothing.
+/// A file's path with its inode, length and modification time. The metadata is `None` for a dangling symlink.
 pub(super) type FileStamp = (PathBuf, Option<(u64, u64, i64, i64)>);
 
-/// Looks at the folders. Two results differ once a file was changed, added, taken away or replaced, be it by a link on
-/// the way to it, as in a mounted ConfigMap.
+/// Scans the directories. The snapshot changes when a file is modified, added, removed or replaced, including by
+/// swapping a symlink in its path, as in a mounted ConfigMap.
 pub(super) fn take_snapshot(dirs: &[String]) -> Snapshot {
     let mut stamps = Vec::new();
     for dir in dirs {
-        walk(Path::new(dir), 0, &mut stamps).map_err(|error| format!("read {dir}: {error}"))?;
+        walk(Path::new(dir), 0, &mut stamps).map_err(|error| format!("failed to read {dir}: {error}"))?;
     }
     stamps.sort_unstable();
     Ok(stamps)
 }
 
-/// Waits until the folders stay as they are, and returns that state.
+/// Waits until the directories stop changing, and returns their snapshot.
 pub(super) async fn wait_until_stable(dirs: &[String]) -> Snapshot {
     let mut before = take_snapshot(dirs);
     loop {
@@ -49,7 +49,7 @@ pub(super) async fn wait_until_stable(dirs: &[String]) -> Snapshot {
 fn walk(dir: &Path, depth: usize, stamps: &mut Vec<FileStamp>) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        // Such as `.git`, and `..data` of a ConfigMap, whose files are linked from where they are expected.
+        // Skip hidden entries such as `.git` and a ConfigMap's `..data`, whose files are reached through symlinks.
         if entry.file_name().as_encoded_bytes().starts_with(b".") {
             continue;
         }
@@ -66,7 +66,7 @@ fn walk(dir: &Path, depth: usize, stamps: &mut Vec<FileStamp>) -> io::Result<()>
             Err(_) => stamps.push((path, None)),
         }
         if stamps.len() > FILES_MAX {
-            return Err(io::Error::other(format!("it has more than {FILES_MAX} files")));
+            return Err(io::Error::other(format!("the directory has more than {FILES_MAX} files")));
         }
     }
     Ok(())
@@ -84,7 +84,7 @@ mod tests {
         let at = |name: &str| root.path().join(name);
         let dirs = [at("apps").display().to_string()];
         assert!(take_snapshot(&dirs).unwrap_err().contains("No such file"));
-        // As the kubelet mounts a ConfigMap.
+        // Use the layout that the kubelet creates for a ConfigMap.
         for version in ["..1", "..2"] {
             fs::create_dir_all(at("apps").join(version)).unwrap();
             fs::write(at("apps").join(version).join("web.toml"), "same").unwrap();

@@ -1,4 +1,4 @@
-//! Waits for a change in folders. The kernel tells of most changes; a look now and then finds the others, such as those on
+//! Waits for changes in directories. inotify reports most changes; periodic polling finds the rest, such as those on
 //! network file systems.
 
 use std::time::Duration;
@@ -7,9 +7,9 @@ use tokio::time::sleep;
 
 use super::scan::{self, Snapshot};
 
-/// Time between two looks where the kernel tells of changes.
+/// Polling interval when inotify watches all directories.
 const POLL_INTERVAL_WITH_INOTIFY: Duration = Duration::from_secs(10);
-/// Time between two looks where it does not.
+/// Polling interval when inotify is unavailable, or cannot watch one of the directories.
 const POLL_INTERVAL_WITHOUT_INOTIFY: Duration = Duration::from_secs(1);
 
 pub(super) struct DirWatcher<'a> {
@@ -24,7 +24,7 @@ impl<'a> DirWatcher<'a> {
         watch
     }
 
-    /// Waits until the folders are in another state than `seen`.
+    /// Waits until the directories differ from `snapshot`.
     pub(super) async fn wait_for_change(&self, snapshot: &Snapshot) {
         while scan::take_snapshot(self.dirs) == *snapshot {
             let interval =
@@ -42,8 +42,8 @@ impl<'a> DirWatcher<'a> {
         }
     }
 
-    /// Asks the kernel to tell of changes, again each time, because a folder may have been replaced. Returns whether it
-    /// does that for all of them.
+    /// Adds an inotify watch for each directory, and returns whether all succeeded. Called before every wait, because a
+    /// directory may have been replaced.
     fn add_watches(&self) -> bool {
         let inotify = self.inotify.as_ref();
         inotify.is_some_and(|inotify| self.dirs.iter().all(|dir| inotify.follow(dir)))
@@ -60,7 +60,7 @@ mod notices {
     };
     use tokio::sync::Notify;
 
-    /// inotify(7), read by a thread of its own that lasts as long as the process.
+    /// An inotify(7) instance, read by a dedicated thread that runs until the process exits.
     pub(crate) struct Notices {
         fd: Arc<OwnedFd>,
         changed: Arc<Notify>,

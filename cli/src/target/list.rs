@@ -17,7 +17,7 @@ use crate::{
     watch::{CommandOutput, watch},
 };
 
-/// List the targets of apps, with what the nodes see of them
+/// List the targets of apps, with their health as reported by the nodes
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla target list
@@ -54,7 +54,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     let unreported = listing.json["reported"] == json!(false);
     let exit = listing.print(&globals.output)?;
     if unreported {
-        globals.output.note("no leader answers, so nothing is known of what the nodes see");
+        globals.output.note("the health of the targets is unknown because no leader is reachable");
     }
     Ok(exit)
 }
@@ -95,12 +95,12 @@ fn state_text(target: &Target, now_ms: u64) -> String {
         Some(TargetSetting { drained_ms: Some(since), .. }) => {
             format!("drained for {}", age(now_ms.saturating_sub(*since)))
         }
-        Some(TargetSetting { weight: Some(_), .. }) => format!("{}, weighed by hand", target.state),
+        Some(TargetSetting { weight: Some(_), .. }) => format!("{}, weight overridden", target.state),
         Some(_) | None => target.state.clone(),
     }
 }
 
-/// Number of nodes that reach the target, of those that serve the app: `2/3 reach it`.
+/// Formats how many of the nodes that serve the app can reach the target: `2/3 reach it`.
 fn reachability_text(target: &Target) -> String {
     match (target.nodes.iter().filter(|node| node.available > 0).count(), target.nodes.len()) {
         (_, 0) => "-".to_owned(),

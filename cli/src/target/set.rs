@@ -13,13 +13,13 @@ use crate::{
     json,
 };
 
-/// Error code for "it is the last target of its pool".
+/// Error code for a change that would take the last target of a pool out of service.
 const LAST_TARGET: &str = "E0312";
 
-/// Take a target out of service on every node, for repairs for example
+/// Take a target out of service on every node, for example for maintenance
 ///
-/// It gets no new requests and sessions; those that have begun may finish. This is no new version of the app, and holds
-/// until `target undrain`, whatever is restarted or applied meanwhile.
+/// The target receives no new requests or sessions; those in progress may finish. This does not create a new version of
+/// the app. The drain lasts until `target undrain`, also across restarts and applies.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla target drain web 10.0.0.11:3000
@@ -31,7 +31,7 @@ pub(crate) struct DrainArgs {
     even: ConfirmArgs,
 }
 
-/// Give a drained target its share of the traffic again
+/// Put a drained target back into service
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla target undrain web 10.0.0.11:3000")]
@@ -40,13 +40,13 @@ pub(crate) struct UndrainArgs {
     which: TargetSelector,
 }
 
-/// Set how much traffic a target gets, whatever the spec says
+/// Override the weight of a target
 ///
-/// The weight holds for later versions of the app, too, until it is taken back with `spec`.
+/// The override also applies to later versions of the app, until it is reset with the value `spec`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
-  flotilla target weight web 10.0.0.11:3000 10      a tenth of the others, which have 100
-  flotilla target weight web 10.0.0.11:3000 spec    as its spec says")]
+  flotilla target weight web 10.0.0.11:3000 10      a tenth of the default weight of 100
+  flotilla target weight web 10.0.0.11:3000 spec    reset to the weight in the spec")]
 pub(crate) struct WeightArgs {
     #[command(flatten)]
     which: TargetSelector,
@@ -61,14 +61,14 @@ pub(crate) struct WeightArgs {
 struct TargetSelector {
     /// Name of the app
     app: String,
-    /// The target as `target list` shows it, or the address of one server behind its name
+    /// The target as `target list` shows it, or one of the addresses that its name resolves to
     #[arg(value_name = "ADDR")]
     target: String,
 }
 
 #[derive(Clone, Copy, Debug, clap::Args)]
 struct ConfirmArgs {
-    /// Do not ask, even if no other target of the pool is left
+    /// Do not ask for confirmation, even if this is the last target of its pool
     #[arg(short, long)]
     yes: bool,
 }
@@ -83,21 +83,21 @@ fn parse_weight(input: &str) -> Result<Weight, String> {
     match (input, input.parse()) {
         ("spec", _) => Ok(Weight::FromSpec),
         (_, Ok(number)) => Ok(Weight::Number(number)),
-        (_, Err(_)) => Err("a number from 0 to 65535, or `spec`".to_owned()),
+        (_, Err(_)) => Err("expected a number from 0 to 65535, or `spec`".to_owned()),
     }
 }
 
 pub(super) async fn drain(args: DrainArgs, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let DrainArgs { which: TargetSelector { app, target }, even: confirmation } = args;
-    let undo_hint = format!("back with: flotilla target undrain {app} {target}");
-    let message = format!("gets nothing new from {app}; what has begun may finish. {undo_hint}");
+    let undo_hint = format!("Undo with: flotilla target undrain {app} {target}");
+    let message = format!("receives no new traffic from {app}; requests in progress may finish. {undo_hint}");
     set(globals, SetTargetRequest { app, target, ..base_request(Action::Drain, confirmation.yes) }, &message)
         .await
 }
 
 pub(super) async fn undrain(args: UndrainArgs, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let TargetSelector { app, target } = args.which;
-    let message = format!("gets its share of {app} again; see: flotilla target list {app}");
+    let message = format!("receives traffic from {app} again; see: flotilla target list {app}");
     set(globals, SetTargetRequest { app, target, ..base_request(Action::Undrain, false) }, &message).await
 }
 
@@ -106,9 +106,9 @@ pub(super) async fn weight(args: WeightArgs, globals: &GlobalArgs) -> Result<Exi
     let (weight, message) = match weight {
         Weight::Number(weight) => (
             Some(weight.into()),
-            format!("has weight {weight}; back with: flotilla target weight {app} {target} spec"),
+            format!("has weight {weight}. Undo with: flotilla target weight {app} {target} spec"),
         ),
-        Weight::FromSpec => (None, format!("has the weight that the spec of {app} says")),
+        Weight::FromSpec => (None, format!("has the weight from the spec of {app}")),
     };
     set(
         globals,
@@ -140,19 +140,19 @@ async fn set(globals: &GlobalArgs, request: SetTargetRequest, message: &str) -> 
         Ok(changed) => changed,
         Err(failure) => return Err(with_suggestion(&client, &request.app, failure).await),
     };
-    let already = if changed.outcome() == Outcome::Unchanged { "(as before) " } else { "" };
+    let already = if changed.outcome() == Outcome::Unchanged { "(unchanged) " } else { "" };
     let text = format!("✓ {} {already}{message}", printable(&request.target));
     globals.output.emit("AppChanged", || json::changed(&changed), |_| text)?;
     Ok(Exit::Done)
 }
 
-/// Asks whether to go on although clients will get errors. Nobody to ask: that is the failure.
+/// Prompts the user to confirm a change that will cause errors for clients. Returns `failure` if stdin is not a terminal.
 fn confirm(globals: &GlobalArgs, failure: Failure) -> Result<(), Failure> {
     if !io::stdin().is_terminal() {
         return Err(failure);
     }
     globals.output.eprint(&format!("{}: clients will get errors.", failure.message));
-    globals.output.eprint("Go on? [y/N]");
+    globals.output.eprint("Continue? [y/N]");
     let mut input = String::new();
     io::stdin().lock().read_line(&mut input)?;
     match input.trim() {

@@ -1,4 +1,4 @@
-//! The flags that name grants, quotas and objects of a team.
+//! The flags for the grants, quotas and owned objects of a team.
 
 use flotilla_api::v1::{AssignToTeamRequest, Grant, Quotas};
 
@@ -11,10 +11,10 @@ pub(crate) struct GrantArgs {
     /// A port to listen on, or a range such as 8000-8099
     #[arg(long)]
     port: Vec<String>,
-    /// A network that targets may be in; loopback and link-local addresses need a grant of their own
+    /// A network that targets may be in; loopback and link-local addresses need a separate grant
     #[arg(long, value_name = "CIDR")]
     target_net: Vec<String>,
-    /// A secret that the team may use but does not own; * stands for any text
+    /// A secret that the team may use but does not own; * is a wildcard
     #[arg(long, value_name = "NAME")]
     secret: Vec<String>,
     /// A certificate of the fleet, or a certificate or CA in the nodes' certificate directory
@@ -32,10 +32,10 @@ pub(crate) struct GrantArgs {
     /// A program that probes may run
     #[arg(long, value_name = "NAME")]
     command: Vec<String>,
-    /// A file or syslog receiver for access logs, such as file:shop-*
+    /// A file or syslog destination for access logs, such as file:shop-*
     #[arg(long, value_name = "OUTPUT")]
     log: Vec<String>,
-    /// A layer, signer or source of targets that is compiled into the nodes
+    /// A layer, signer or target discovery source that is compiled into the nodes
     #[arg(long, value_name = "NAME")]
     extension: Vec<String>,
     /// Confine the team's apps to the nodes with this label
@@ -44,21 +44,21 @@ pub(crate) struct GrantArgs {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(next_help_heading = "Quotas (0 removes one)")]
+#[command(next_help_heading = "Quotas (0 removes the limit)")]
 pub(crate) struct QuotaArgs {
-    /// Most apps
+    /// Maximum number of apps
     #[arg(long, value_name = "COUNT")]
     max_apps: Option<u64>,
-    /// Most host names over all apps
+    /// Maximum number of host names across all apps
     #[arg(long, value_name = "COUNT")]
     max_hosts: Option<u64>,
-    /// Most secrets and imported certificates
+    /// Maximum number of secrets and imported certificates
     #[arg(long, value_name = "COUNT")]
     max_secrets: Option<u64>,
-    /// Most open client connections on each node, over all apps
+    /// Maximum number of open client connections per node, across all apps
     #[arg(long, value_name = "COUNT")]
     max_connections: Option<u64>,
-    /// Largest sum of max_memory over all filters, such as 512MiB
+    /// Maximum sum of max_memory across all filters, such as 512MiB
     #[arg(long, value_name = "SIZE", value_parser = flotilla_spec::parse_size)]
     max_filter_memory: Option<u64>,
 }

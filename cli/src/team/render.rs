@@ -1,4 +1,4 @@
-//! Prints teams as text and as JSON.
+//! Renders teams as text and as JSON.
 
 use flotilla_api::v1::{Grant, Quotas, Team};
 use serde_json::{Value, json};

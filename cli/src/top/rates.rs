@@ -1,17 +1,17 @@
-//! What happened between two looks at a fleet. PURE.
+//! Computes traffic statistics from two samples of a fleet's counters. PURE.
 
 use std::collections::BTreeMap;
 
 use flotilla_api::v1::{AppTotals, GenerationTally, NodeSurvey, TargetTraffic};
 
-/// Traffic between two looks, added up over nodes and apps.
+/// Traffic between two samples, summed over nodes and apps.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct TrafficStats {
-    /// Requests and sessions, and those of them that failed.
+    /// Number of requests and sessions, including those counted in `failed`.
     pub(super) requests: u64,
     pub(super) failed: u64,
     pub(super) requests_per_second: f64,
-    /// Bytes per second from clients, and to them.
+    /// Bytes per second received from clients.
     pub(super) received_bytes_per_second: f64,
     pub(super) sent_bytes_per_second: f64,
     pub(super) connections: u64,
@@ -20,7 +20,7 @@ pub(super) struct TrafficStats {
     pub(super) latency_bounds: Vec<f64>,
 }
 
-/// The two answers of each node that answered both times, and the seconds between them by its own clock.
+/// Returns the two samples of each node that responded both times, and the seconds between them on the node's own clock.
 pub(super) fn sample_pairs<'a>(
     before: &'a [NodeSurvey],
     now: &'a [NodeSurvey],
@@ -28,12 +28,12 @@ pub(super) fn sample_pairs<'a>(
     now.iter().filter(|now| now.silent.is_empty()).filter_map(move |now| {
         let before = before.iter().find(|before| before.node == now.node && before.silent.is_empty())?;
         let millis = now.time_ms.checked_sub(before.time_ms).filter(|millis| *millis > 0)?;
-        #[allow(clippy::cast_precision_loss, reason = "it is the time between two looks")]
+        #[allow(clippy::cast_precision_loss, reason = "the time between two samples is short")]
         Some((before, now, millis as f64 / 1000.0))
     })
 }
 
-/// Adds up what apps did on all nodes, by what `key` calls them.
+/// Sums the traffic of apps across all nodes, grouped by `key`.
 pub(super) fn app_stats(
     before: &[NodeSurvey],
     now: &[NodeSurvey],
@@ -50,7 +50,7 @@ pub(super) fn app_stats(
     stats_by_key
 }
 
-/// Adds up what targets did for all nodes, by app and target.
+/// Sums the traffic of targets across all nodes, grouped by app and target.
 pub(super) fn target_stats(
     before: &[NodeSurvey],
     now: &[NodeSurvey],
@@ -76,7 +76,7 @@ pub(super) fn target_stats(
 impl TrafficStats {
     fn accumulate(&mut self, before: Option<&AppTotals>, now: &AppTotals, seconds: f64, bounds: &[f64]) {
         self.connections += now.connections;
-        // What an app did before anybody looked is of no time.
+        // Without an earlier sample, the counters cover an unknown period, so no rate can be computed.
         let Some(before) = before else { return };
         self.received_bytes_per_second += rate(counter_delta(before.received, now.received), seconds);
         self.sent_bytes_per_second += rate(counter_delta(before.sent, now.sent), seconds);
@@ -99,15 +99,15 @@ impl TrafficStats {
         }
     }
 
-    /// Percentage of requests and sessions that did not fail; `None` without any.
+    /// Returns the percentage of requests and sessions that succeeded, or `None` if there were none.
     #[allow(clippy::cast_precision_loss, reason = "two decimals are shown")]
     pub(super) fn success_percent(&self) -> Option<f64> {
         let succeeded = self.requests.saturating_sub(self.failed);
         (self.requests > 0).then(|| succeeded as f64 * 100.0 / self.requests as f64)
     }
 
-    /// Duration in seconds that this share of the requests stayed below: estimated inside its bucket. What took longer
-    /// than the last bound counts as that.
+    /// Estimates a latency quantile in seconds, by linear interpolation within its histogram bucket. Latencies above
+    /// the last bound count as that bound.
     #[allow(clippy::cast_precision_loss, reason = "it is an estimate")]
     pub(super) fn quantile(&self, fraction: f64) -> Option<f64> {
         let total: u64 = self.latency_counts.iter().sum();
@@ -126,7 +126,7 @@ impl TrafficStats {
     }
 }
 
-/// What was counted since. A node that was started anew counts from nothing.
+/// Returns the increase of a counter. A decrease means that the node restarted, and the counter started again from zero.
 fn counter_delta(before: u64, now: u64) -> u64 {
     now.checked_sub(before).unwrap_or(now)
 }
@@ -187,7 +187,11 @@ mod tests {
         assert_eq!(stats(&[0, 0, 0]).quantile(0.5), None);
         assert_eq!(stats(&[50, 50, 0]).quantile(0.5), Some(1.0));
         assert_eq!(stats(&[0, 10, 0]).quantile(1.0), Some(2.0));
-        assert_eq!(stats(&[0, 0, 5]).quantile(0.99), Some(2.0), "it took at least as long");
+        assert_eq!(
+            stats(&[0, 0, 5]).quantile(0.99),
+            Some(2.0),
+            "the overflow bucket counts as the last bound"
+        );
         assert_eq!(TrafficStats::default().success_percent(), None);
     }
 }

@@ -1,4 +1,4 @@
-//! The lines of `flotilla top`. PURE.
+//! Builds the table rows of `flotilla top`. PURE.
 
 use flotilla_api::v1::{App, Target};
 use serde_json::{Value, json};
@@ -73,7 +73,7 @@ fn node_rows(before: &Sample, now: &Sample) -> Vec<Row> {
     let surveys = now.surveys.iter().filter(|survey| survey.silent.is_empty());
     let row = |survey: &flotilla_api::v1::NodeSurvey| {
         let stats = stats_by_key.remove(&survey.node).unwrap_or_default();
-        // Connections that belong to no app yet count as well.
+        // Use the node's total, which includes connections that are not assigned to an app yet.
         let mut stats = stats;
         stats.connections = survey.connections;
         let node = now.nodes.iter().find(|node| node.name == survey.node);
@@ -119,7 +119,7 @@ fn target_rows(before: &Sample, now: &Sample) -> Vec<Row> {
     now.targets.iter().map(row).collect()
 }
 
-/// The traffic columns of a row, from `SUCCESS` to `OUT`.
+/// Returns the traffic cells of a row, from `SUCCESS` to `OUT`.
 fn traffic_cells(stats: &TrafficStats) -> [TableCell; 8] {
     let latency = |fraction| stats.quantile(fraction).map_or("-".to_owned(), format_duration);
     [
@@ -148,7 +148,7 @@ fn traffic_json(stats: &TrafficStats) -> Value {
     })
 }
 
-/// Two decimals, and never 100 % where something failed.
+/// Formats the success rate with two decimals. It is never rounded up to 100% if any request failed.
 fn format_success(stats: &TrafficStats) -> String {
     match stats.success_percent() {
         None => "-".to_owned(),
@@ -165,7 +165,7 @@ fn format_rate(rate: f64) -> String {
     }
 }
 
-#[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a rate is no less than 0")]
+#[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a rate is never negative")]
 fn format_throughput(rate: f64) -> String {
     if rate < 1.0 { "-".to_owned() } else { format!("{}/s", bytes(rate as u64)) }
 }

@@ -1,4 +1,4 @@
-//! A node that says what a test wants it to say, over real gRPC on a port of its own.
+//! A fake node that sends scripted responses over real gRPC, on its own port.
 
 use std::{
     collections::VecDeque,
@@ -16,7 +16,8 @@ use tonic::{Code, Request, Response, Status, metadata::MetadataMap};
 type ResponseQueue<T> = Mutex<VecDeque<Result<T, Status>>>;
 type Reply<T> = Result<Response<T>, Status>;
 
-/// Empty queues answer "unimplemented", which no test expects.
+/// The scripted responses of a fake node, and the requests that it has recorded. An empty queue responds with
+/// `Unimplemented`, which no test expects.
 #[derive(Default)]
 pub(crate) struct Script {
     pub(crate) apply: ResponseQueue<ApplyAppsReply>,
@@ -24,16 +25,16 @@ pub(crate) struct Script {
     pub(crate) list: ResponseQueue<ListAppsReply>,
     pub(crate) describe: ResponseQueue<AppDescription>,
     pub(crate) status: ResponseQueue<ClusterStatusReply>,
-    /// One queue of messages per watch; a watch that runs dry stays open.
+    /// The messages of each rollout watch. The stream stays open after its last message.
     pub(crate) watches: Mutex<VecDeque<Vec<Result<Rollout, Status>>>>,
-    /// One queue of messages per watch; a watch that runs dry breaks off.
+    /// The messages of each event watch. The stream ends after its last message.
     pub(crate) events: Mutex<VecDeque<Vec<Result<EventsReply, Status>>>>,
-    /// What was asked for, by `after`.
+    /// The `WatchEvents` requests received.
     pub(crate) event_requests: Mutex<Vec<WatchEventsRequest>>,
     pub(crate) delete: ResponseQueue<AppChanged>,
     /// The specs of each apply.
     pub(crate) applied: Mutex<Vec<Vec<String>>>,
-    /// Messages of events that clients have told.
+    /// The messages of the events that clients have recorded with `TellEvent`.
     pub(crate) recorded_events: Mutex<Vec<String>>,
     /// Request ids of all writes.
     pub(crate) writes: Mutex<Vec<RequestId>>,
@@ -59,7 +60,7 @@ impl FakeFleet {
     }
 }
 
-/// The program, asked to talk to `fleets`.
+/// Returns a `flotilla` command that connects to `fleets`.
 pub(crate) fn flotilla(fleets: &[&FakeFleet], args: &[&str]) -> Command {
     let addresses: Vec<String> = fleets.iter().map(|fleet| fleet.address.to_string()).collect();
     let mut command = Command::new(env!("CARGO_BIN_EXE_flotilla"));
@@ -95,7 +96,7 @@ pub(crate) fn queue<T>(responses: impl IntoIterator<Item = T>) -> Mutex<VecDeque
     Mutex::new(responses.into_iter().collect())
 }
 
-/// A refusal as nodes send them.
+/// Returns an error status in the format that nodes send.
 pub(crate) fn api_error(code: Code, flotilla_code: &'static str, message: &str) -> Status {
     let mut metadata = MetadataMap::new();
     metadata.insert("flotilla-code", flotilla_code.parse().unwrap());
@@ -128,7 +129,7 @@ impl fleet_server::Fleet for Service {
         next_response(&self.0.apply)
     }
 
-    /// It has every module.
+    /// Reports every module as already stored.
     async fn put_module(&self, _: Request<PutModuleRequest>) -> Reply<PutModuleReply> {
         Ok(Response::new(PutModuleReply { stored: 0, complete: true }))
     }

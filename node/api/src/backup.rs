@@ -1,9 +1,9 @@
-//! Backup files: what a node writes, and anybody can check without one.
+//! The backup file format. A node writes backups; verifying one does not need a node.
 //!
 //! ```text
 //! "flotback" | format u8 | head length u32 | body length u64 | head | body | SHA-256 of all before
 //! ```
-//! The head is a [`BackupHead`], the body the encoded fleet, which only nodes understand. Numbers are big-endian.
+//! The head is a [`BackupHead`]. The body is the encoded fleet state, which only nodes decode. Integers are big-endian.
 
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
@@ -15,19 +15,19 @@ const FORMAT: u8 = 1;
 const LENGTHS_OFFSET: usize = MAGIC.len() + 1;
 const HEAD_OFFSET: usize = LENGTHS_OFFSET + 4 + 8;
 const DIGEST_BYTES: usize = 32;
-/// More than ten thousand apps with ten long versions each.
+/// Maximum size of a backup file. Enough for more than ten thousand apps with ten large versions each.
 pub const BYTES_MAX: u64 = 512 << 20;
 
-/// Largest piece of a file that one message carries, in bytes.
+/// Maximum size of the chunk of a backup file that one message carries, in bytes.
 pub const PART_BYTES: usize = 1 << 20;
 
-/// A file that is whole.
+/// A parsed backup file whose length and checksum were verified.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Backup {
     pub head: BackupHead,
-    /// The encoded fleet.
+    /// The encoded fleet state.
     pub body: Vec<u8>,
-    /// SHA-256 of the file but for its last 32 bytes, which are this.
+    /// SHA-256 of the file without its last 32 bytes, which hold this digest.
     pub digest: [u8; DIGEST_BYTES],
 }
 
@@ -59,20 +59,20 @@ impl BackupKey {
     }
 }
 
-/// Why a file cannot be used, as the end of a sentence that begins with its name.
+/// Why a backup file is invalid. The message continues a sentence that starts with the file name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BackupError {
     #[error("is empty")]
     Empty,
-    #[error("is no backup of a fleet")]
+    #[error("is not a backup file")]
     Stranger,
-    #[error("was written by a newer version, whose format {0} this one cannot read")]
+    #[error("was written by a newer version: format {0} is not supported")]
     Newer(u8),
-    #[error("is cut off: {found} of {expected} bytes are there")]
+    #[error("is truncated: found {found} of {expected} bytes")]
     CutOff { found: u64, expected: u64 },
-    #[error("has {0} bytes more than were written")]
+    #[error("has {0} unexpected trailing bytes")]
     TooLong(u64),
-    #[error("was altered or damaged: its checksum is wrong")]
+    #[error("was altered or damaged: checksum mismatch")]
     Altered,
 }
 
@@ -81,7 +81,7 @@ pub fn write(head: &BackupHead, body: &[u8]) -> Vec<u8> {
     let mut file = Vec::with_capacity(HEAD_OFFSET + head.len() + body.len() + DIGEST_BYTES);
     file.extend(MAGIC);
     file.push(FORMAT);
-    file.extend(u32::try_from(head.len()).expect("names of 10,000 apps are few megabytes").to_be_bytes());
+    file.extend(u32::try_from(head.len()).expect("10,000 app names take only a few megabytes").to_be_bytes());
     file.extend((body.len() as u64).to_be_bytes());
     file.extend(head);
     file.extend(body);
@@ -130,7 +130,7 @@ pub fn read(file: &[u8]) -> Result<Backup, BackupError> {
     })
 }
 
-/// A file on its way to a node that is asked to restore it.
+/// Splits a backup file into the messages of a restore request.
 pub fn parts(file: &[u8], dry_run: bool) -> Vec<RestoreRequest> {
     parts_with_key(file, dry_run, Vec::new())
 }

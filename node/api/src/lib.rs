@@ -1,4 +1,4 @@
-//! The contract of a node: every message and service, generated from `proto/`.
+//! The gRPC API of a node: all messages and services, generated from `proto/`.
 
 pub mod backup;
 mod token;
@@ -7,17 +7,17 @@ pub use token::{InvalidToken, Token};
 
 include!(concat!(env!("OUT_DIR"), "/methods.rs"));
 
-/// The protocol as data, with its comments: an encoded `google.protobuf.FileDescriptorSet`.
+/// The protobuf definitions, including comments, as an encoded `google.protobuf.FileDescriptorSet`.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
 impl Method {
-    /// `None`: it is none of ours.
+    /// Looks up a method by its gRPC request path. Returns `None` if no `flotilla.v1` service has it.
     pub fn from_path(path: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|method| method.path() == path)
     }
 }
 
-/// The name in the certificate of every node, whatever its address is.
+/// The DNS name in every node certificate, regardless of the node's address.
 pub const NODE_NAME: &str = "node.flotilla";
 
 /// Version 1 of the protocol. Fields are only added, tags never reused.
@@ -26,8 +26,8 @@ pub mod v1 {
     tonic::include_proto!("flotilla.v1");
 }
 
-/// What an Envoy says to a node that tells it endpoints: the part of Envoy's public API that this needs,
-/// under Envoy's own package names, because they are the paths of the calls.
+/// The subset of Envoy's xDS API that a node needs to serve endpoints to Envoy (EDS). It keeps Envoy's package names,
+/// because they are part of the RPC paths.
 #[allow(unreachable_pub, clippy::all)]
 pub mod envoy {
     pub mod config {

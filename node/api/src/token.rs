@@ -1,6 +1,6 @@
-//! Tokens: what lets somebody into a closed cluster who has no certificate yet.
+//! Tokens, which authenticate a node or user that has no certificate yet to a cluster secured with mTLS.
 //!
-//! A token names the authority of its cluster, so its holder can check the other side before sending the secret.
+//! A token pins the CA of its cluster, so the client can verify the server before it sends the secret.
 
 use std::{fmt, str::FromStr, sync::Arc};
 
@@ -19,30 +19,30 @@ use sha2::{Digest as _, Sha256};
 const PREFIX: &str = "flotilla";
 const PART_BYTES: usize = 16;
 
-/// Written as `flotilla-AUTHORITY-SECRET`.
+/// A CA pin and a secret, written as `flotilla-PIN-SECRET` in hexadecimal.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token {
-    /// The beginning of the SHA-256 of the authority's certificate.
+    /// The first 16 bytes of the SHA-256 of the CA certificate.
     ca_pin: [u8; PART_BYTES],
     secret: [u8; PART_BYTES],
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("this is no token: one looks like flotilla-1f3a…-9c07…, and is one word")]
+#[error("invalid token: expected a single word such as flotilla-1f3a…-9c07…")]
 pub struct InvalidToken;
 
 impl Token {
-    /// `authority`: X.509, DER.
+    /// Creates a token that pins `ca_cert`, a DER-encoded X.509 certificate.
     pub fn new(ca_cert: &[u8], secret: [u8; PART_BYTES]) -> Self {
         Self { ca_pin: ca_fingerprint(ca_cert), secret }
     }
 
-    /// Identifies the CA that a token made for `authority` pins, in hexadecimal digits.
+    /// Returns the first eight hexadecimal digits of the pin that tokens for `ca_cert` contain.
     pub fn pin_of(ca_cert: &[u8]) -> String {
         ca_fingerprint(ca_cert)[..4].iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// What the cluster is told, over a connection of [`Token::client_config`] alone.
+    /// Returns the secret. Send it only over a connection that uses [`Token::client_config`].
     pub fn secret(&self) -> Vec<u8> {
         self.secret.to_vec()
     }
@@ -77,7 +77,7 @@ impl fmt::Display for Token {
     }
 }
 
-/// Shows a token without its secret, because the text may get into a log.
+/// Omits the secret, because the output may be logged.
 impl fmt::Debug for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a token")
@@ -106,7 +106,7 @@ fn parse_hex(digits: &str) -> Result<[u8; PART_BYTES], InvalidToken> {
     Ok(part)
 }
 
-/// Believes the nodes of one cluster, which send its authority along.
+/// Trusts the nodes of one cluster. The server must send the pinned CA certificate in its chain.
 #[derive(Debug)]
 struct PinnedCaVerifier {
     ca_pin: [u8; PART_BYTES],
@@ -128,7 +128,7 @@ impl ServerCertVerifier for PinnedCaVerifier {
         roots.add(ca_cert.clone().into_owned())?;
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), self.provider.clone());
         let verifier = verifier.build().map_err(|err| Error::General(err.to_string()))?;
-        let name = ServerName::try_from(crate::NODE_NAME).expect("it is a name");
+        let name = ServerName::try_from(crate::NODE_NAME).expect("NODE_NAME is a valid DNS name");
         // After a CA rotation or a restore, the pinned CA has cross-signed the one that signs for the node.
         verifier.verify_server_cert(end_entity, intermediates, &name, &[], now)
     }
@@ -175,7 +175,7 @@ mod tests {
         let token = Token::new(b"an authority", [7; PART_BYTES]);
         let text = token.to_string();
         assert_eq!(text.parse(), Ok(token.clone()));
-        assert_eq!(format!(" {text}\n").parse(), Ok(token.clone()), "as a file has it");
+        assert_eq!(format!(" {text}\n").parse(), Ok(token.clone()), "surrounding whitespace is ignored");
         assert!(!format!("{token:?}").contains("0707"));
         let truncated = &text[..text.len() - 1];
         let others = [text.replace('-', ""), text.replace("07", "zz"), text.replace("07", "é")];

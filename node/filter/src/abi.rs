@@ -1,9 +1,9 @@
-//! Numbers and encodings of the ABI.
+//! Constants and encodings of the proxy-wasm ABI.
 
-/// Fields by name, in order. Names and values are bytes, as they came.
+/// An ordered list of header names and values, as raw bytes.
 pub type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// What a function of the host returns.
+/// An error code that a host function returns to the filter (`proxy_status_t`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(i32)]
 pub(crate) enum Status {
@@ -16,10 +16,10 @@ pub(crate) enum Status {
     InternalFailure = 10,
 }
 
-/// Code for success, which is no [`Status`].
+/// The status code for success. [`Status`] has only the errors.
 pub(crate) const OK: i32 = 0;
 
-/// The direction that a part of an exchange takes.
+/// The direction of an HTTP message: request or response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
     Request,
@@ -45,22 +45,22 @@ impl StreamType {
     }
 }
 
-/// The fields of an exchange that a filter can see.
+/// A header map of the HTTP request or response that a filter can access.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Map {
-    /// The header fields of the request, with `:method`, `:scheme`, `:authority` and `:path`.
+    /// The request headers, including `:method`, `:scheme`, `:authority` and `:path`.
     RequestHeaders,
     RequestTrailers,
-    /// The header fields of the response, with `:status`.
+    /// The response headers, including `:status`.
     ResponseHeaders,
     ResponseTrailers,
 }
 
-/// Fields that a filter can name.
+/// The `proxy_map_type_t` of the ABI: selects a header map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MapType {
     Http(Map),
-    /// The header fields of the answer to a call that the filter has made.
+    /// The response headers of an HTTP call that the filter made.
     CallHeaders,
     CallTrailers,
     /// The metadata of a gRPC stream. It is always empty, because only unary calls are supported.
@@ -82,15 +82,13 @@ impl MapType {
     }
 }
 
-/// Bytes that a filter can name.
+/// The `proxy_buffer_type_t` of the ABI: selects a buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BufferType {
     Body(Direction),
     /// The body of the response to an HTTP call, or the response message of a gRPC call.
     CallBody,
-    /// The settings of the filter.
     PluginConfig,
-    /// The VM configuration.
     VmConfig,
 }
 
@@ -108,8 +106,8 @@ impl BufferType {
     }
 }
 
-/// Writes fields as the ABI has them: their number, the lengths of all names and values, then each name and value with
-/// a zero behind it.
+/// Serializes a header map in the ABI's format: the number of pairs, the lengths of all names and values, then each
+/// name and value followed by a NUL byte.
 pub fn write_pairs(pairs: &[(Vec<u8>, Vec<u8>)]) -> Vec<u8> {
     if pairs.is_empty() {
         return Vec::new();
@@ -133,9 +131,9 @@ pub(crate) fn size_of_pairs(pairs: &[(Vec<u8>, Vec<u8>)]) -> usize {
     if pairs.is_empty() { 0 } else { 4 + texts }
 }
 
-/// Reads what [`write_pairs`] writes. `None`: the lengths do not fit the bytes.
+/// Parses the format of [`write_pairs`]. Returns `None` if a length exceeds the input.
 pub(crate) fn read_pairs(bytes: &[u8]) -> Option<Pairs> {
-    // A map without fields may be nothing, or a single zero.
+    // An empty map may be encoded as no bytes or as a single NUL.
     if bytes.len() <= 1 {
         return Some(Pairs::new());
     }
@@ -180,7 +178,7 @@ mod tests {
     #[test]
     fn out_of_bounds_lengths_are_rejected() {
         let written = write_pairs(&[(b"name".to_vec(), b"value".to_vec())]);
-        // The last byte is the zero behind the last value, which nobody needs.
+        // The last byte is the NUL after the last value, which the parser does not need.
         for end in 2..written.len() - 1 {
             assert_eq!(read_pairs(&written[..end]), None, "{end}");
         }

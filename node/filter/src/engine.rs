@@ -1,4 +1,4 @@
-//! Compiles modules, and limits the time of calls into them.
+//! Compiles WebAssembly modules and enforces time limits on calls into them.
 
 use std::{
     sync::{
@@ -17,23 +17,23 @@ use crate::{
     wasi,
 };
 
-/// Precision of time limits.
+/// Interval between epoch increments, which is the resolution of time limits.
 pub(crate) const TICK: Duration = Duration::from_millis(5);
-/// Most bytes of the stack of a traffic thread that a filter may use.
+/// Maximum stack space that a filter may use on a worker thread, in bytes.
 const STACK_BYTES: usize = 512 * 1024;
 /// A module with one function that does nothing.
 const MINIMAL_MODULE: &[u8] = b"\0asm\x01\0\0\0\x01\x04\x01\x60\0\0\x03\x02\x01\0\x0a\x04\x01\x02\0\x0b";
-/// Exports that say which version of the ABI a module follows.
+/// The exports by which a module declares a supported ABI version.
 const ABI_VERSION_EXPORTS: [&str; 2] = ["proxy_abi_version_0_2_1", "proxy_abi_version_0_2_0"];
 
-/// Why a module cannot be a filter.
+/// Why a module cannot be loaded as a filter.
 #[derive(Debug, thiserror::Error)]
 pub enum CompileError {
-    #[error("it is no valid WebAssembly module: {0}")]
+    #[error("invalid WebAssembly module: {0}")]
     Invalid(String),
-    #[error("it follows version {0} of the ABI proxy-wasm; versions 0.2.0 and 0.2.1 are known")]
+    #[error("unsupported proxy-wasm ABI version {0}: expected 0.2.0 or 0.2.1")]
     Version(String),
-    #[error("it is no filter: it does not say which version of the ABI proxy-wasm it follows")]
+    #[error("not a proxy-wasm filter: the module does not declare an ABI version")]
     NoFilter,
 }
 
@@ -59,7 +59,7 @@ impl<S: HttpContext> Program<S> {
     pub fn compile(module: &[u8]) -> Result<Program<S>, CompileError> {
         let engine = engine();
         let invalid = |error: wasmtime::Error| CompileError::Invalid(format!("{error:#}"));
-        // The text format is accepted elsewhere, and here it would only hide a mistake.
+        // Accept only the binary format: accepting the text format here would only hide a user error.
         let module = Module::from_binary(engine, module).map_err(invalid)?;
         if !module.exports().any(|export| ABI_VERSION_EXPORTS.contains(&export.name())) {
             let other = module
@@ -71,7 +71,7 @@ impl<S: HttpContext> Program<S> {
         let mut linker = Linker::new(engine);
         host::link(&mut linker).map_err(invalid)?;
         wasi::link(&mut linker, &module).map_err(invalid)?;
-        // Modules often import more than they use, because a library of theirs does.
+        // Modules often import functions that they never call, through their libraries.
         linker.define_unknown_imports_as_traps(&module).map_err(invalid)?;
         let instance_pre = linker.instantiate_pre(&module).map_err(invalid)?;
         Ok(Program { instance_pre, ticker: Ticker::get(), options: Arc::default() })
@@ -90,26 +90,27 @@ fn config() -> Config {
     config
 }
 
-/// The engine of all filters. Where memory must not become executable, which some service managers see to, filters are
-/// interpreted.
+/// Returns the engine that all filters share. Falls back to the interpreter if the process may not map executable
+/// memory, which some service managers forbid.
 fn engine() -> &'static Engine {
     static ENGINE: OnceLock<Engine> = OnceLock::new();
     ENGINE.get_or_init(|| {
-        let native = Engine::new(&config())
-            .and_then(|engine| Module::from_binary(&engine, MINIMAL_MODULE).map(|_| engine));
+        let native =
+            Engine::new(&config()).and_then(|engine| Module::from_binary(&engine, MINIMAL_MODULE).map(|_| engine));
         native.unwrap_or_else(|error| {
             tracing::warn!(
                 error = format!("{error:#}"),
-                "filters are interpreted, which is slower: this process may not make memory executable \
-                 (MemoryDenyWriteExecute in its systemd unit?)"
+                "falling back to the slower WebAssembly interpreter for filters: failed to map executable memory \
+                 (is MemoryDenyWriteExecute set in the systemd unit?)"
             );
             let interpreted = config().target("pulley64").and_then(|config| Engine::new(config));
-            interpreted.expect("the interpreter needs nothing from the system")
+            interpreted.expect("the interpreter has no system requirements")
         })
     })
 }
 
-/// A thread that counts the time, for as long as there are programs and instances. Without it no time limit would hold.
+/// Handle to the thread that increments the engine's epoch, which enforces time limits. The thread runs as long as any
+/// program or instance exists.
 pub(crate) struct Ticker {
     is_stopped: Arc<AtomicBool>,
 }
@@ -129,8 +130,8 @@ impl Ticker {
                 engine().increment_epoch();
             }
         });
-        // Without the thread a filter that never returns would hold up its traffic thread for good.
-        drop(thread.expect("a thread can be started for the time limits of filters"));
+        // Without this thread, a filter that never returns would block its worker forever.
+        drop(thread.expect("failed to spawn the thread that enforces filter timeouts"));
         let ticker = Arc::new(Ticker { is_stopped });
         *current = Arc::downgrade(&ticker);
         ticker

@@ -1,4 +1,4 @@
-//! Unary gRPC calls as HTTP calls, and the gRPC form of a local response ("gRPC over HTTP2"). PURE.
+//! Maps unary gRPC calls to HTTP calls, and local responses to gRPC responses ("gRPC over HTTP2"). PURE.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ const STATUS_MAX: u32 = 16;
 /// Largest number in `grpc-timeout`, which has at most eight digits.
 const TIMEOUT_MAX: u128 = 99_999_999;
 
-/// The status of a call that has failed.
+/// The status code and message of a failed gRPC call.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct GrpcError {
     pub(crate) code: u32,
@@ -43,7 +43,7 @@ fn first_field(message: &[u8]) -> Option<&[u8]> {
     }
 }
 
-/// Returns the request headers of a call. `timeout`: zero = none.
+/// Returns the request headers of a gRPC call. A zero `timeout` means no timeout.
 pub(crate) fn request_headers(
     authority: &str,
     service: &[u8],
@@ -71,7 +71,7 @@ pub(crate) fn request_headers(
     headers
 }
 
-/// Returns a message with its prefix: not compressed, and its length.
+/// Frames a message with the gRPC prefix: the compressed flag (0) and the length.
 pub(crate) fn frame(message: &[u8]) -> Vec<u8> {
     let length = u32::try_from(message.len()).unwrap_or(u32::MAX);
     [&[0][..], &length.to_be_bytes(), message].concat()

@@ -1,4 +1,4 @@
-//! The host functions of the ABI.
+//! The host functions of the proxy-wasm ABI.
 //!
 //! SDKs abort on a status that they do not expect, which fails every request of the instance. A function therefore returns
 //! an error only where Envoy does.
@@ -22,10 +22,10 @@ use crate::{
 
 mod call;
 
-/// Most bytes of a body that a filter may make of it.
+/// Maximum size to which a filter may grow a body, in bytes.
 const BODY_BYTES_MAX: usize = 64 << 20;
 
-/// The level from which on a message is a complaint.
+/// The ABI's log level for warnings. A message of this level or higher is kept as the reason for a failed start.
 const WARN: i32 = 3;
 
 type Host<'a, S> = Caller<'a, HostState<S>>;
@@ -171,7 +171,7 @@ fn set_buffer<S: HttpContext>(
         if body.len() + new.len() > BODY_BYTES_MAX {
             return Err(Status::InternalFailure.into());
         }
-        // Whatever begins behind the end is added there.
+        // A start offset past the end appends.
         let start = start.min(body.len());
         let end = start.saturating_add(size).min(body.len());
         drop(body.splice(start..end, new));
@@ -194,7 +194,7 @@ fn get_buffer_status<S: HttpContext>(
     to_status_code(get())
 }
 
-/// Returns the fields that a filter names. Those that are not there are empty.
+/// Returns the header map that a filter selects. A map that is not available is returned as empty.
 fn header_map<S: HttpContext>(state: &HostState<S>, map: i32) -> Result<Pairs, Status> {
     Ok(match MapType::from_abi(map)? {
         MapType::Http(map) => {
@@ -227,7 +227,7 @@ fn apply_change<S: HttpContext>(state: &HostState<S>, map: Map, change: Change<'
     if is_applied { Ok(()) } else { Err(Status::BadArgument.into()) }
 }
 
-/// Fields that can be changed are those of the exchange.
+/// Resolves a map type for modification. Only the maps of the HTTP request and response are mutable.
 fn mutable_map(map: i32) -> Result<Map, Status> {
     match MapType::from_abi(map)? {
         MapType::Http(map) => Ok(map),
@@ -268,7 +268,7 @@ fn get_header<S: HttpContext>(
     to_status_code(get())
 }
 
-/// Changes fields by a name and a value.
+/// Reads a header name and value from the filter's memory, and adds or replaces that header.
 fn put_header<'a, S: HttpContext>(
     caller: &'a Host<'_, S>,
     map: i32,
@@ -313,7 +313,7 @@ fn remove_header<S: HttpContext>(caller: Host<'_, S>, map: i32, name: i32, name_
     to_status_code(remove())
 }
 
-/// Acts on the HTTP stream of the current context. Without one there is nothing to do, which is no error.
+/// Runs `action` on the HTTP stream of the current context. Succeeds without effect if there is no such stream.
 fn with_context<S: HttpContext>(
     mut caller: Host<'_, S>,
     direction: i32,
@@ -339,7 +339,7 @@ fn close_stream<S: HttpContext>(caller: Host<'_, S>, direction: i32) -> AbiResul
     with_context(caller, direction, |context, _| context.is_closed = true)
 }
 
-#[expect(clippy::too_many_arguments, reason = "the ABI has them")]
+#[expect(clippy::too_many_arguments, reason = "the ABI defines the signature")]
 fn send_local_response<S: HttpContext>(
     mut caller: Host<'_, S>,
     status: i32,
@@ -354,7 +354,7 @@ fn send_local_response<S: HttpContext>(
     let mut send = || -> HostResult {
         let status = u16::try_from(status).ok().filter(|status| (200..1000).contains(status));
         let reply = LocalReply {
-            // No final response can have another status.
+            // Any other status is invalid for a final response.
             status: status.unwrap_or(500),
             fields: read_pairs(read(&caller, MemoryRange(headers, headers_size))?)
                 .ok_or(Status::ParseFailure)?,
@@ -417,7 +417,8 @@ fn register_queue<S: HttpContext>(mut caller: Host<'_, S>, name: i32, name_size:
     to_status_code(register())
 }
 
-/// Virtual machines have no names here: the filters of an app share their queues, and those of others are not seen.
+/// Looks up a shared queue by name. The VM id is ignored: the filters of an app share their queues, and cannot see
+/// those of other apps.
 fn resolve_queue<S: HttpContext>(
     mut caller: Host<'_, S>,
     _vm_id: i32,
@@ -479,7 +480,7 @@ fn get_metric<S: HttpContext>(mut caller: Host<'_, S>, metric: i32, value: i32) 
     to_status_code(get())
 }
 
-/// Splits the path of a property, whose parts have a zero between them and may have one at the end.
+/// Splits a property path into its segments, which are separated by NUL bytes. A trailing NUL is allowed.
 fn split_property_path(path: &[u8]) -> Vec<&[u8]> {
     path.strip_suffix(b"\0").unwrap_or(path).split(|byte| *byte == 0).collect()
 }
@@ -521,7 +522,7 @@ fn set_property<S: HttpContext>(
     to_status_code(set())
 }
 
-/// The filter is done with an exchange for which it had asked for more time.
+/// Marks the current context as done, after the filter deferred its deletion by returning false from `proxy_on_done`.
 fn proxy_done<S: HttpContext>(mut caller: Host<'_, S>) -> i32 {
     let state = caller.data_mut();
     match state.awaiting_done.iter().position(|id| *id == state.current) {
@@ -535,7 +536,7 @@ fn proxy_done<S: HttpContext>(mut caller: Host<'_, S>) -> i32 {
 
 fn set_effective_context<S: HttpContext>(mut caller: Host<'_, S>, id: i32) -> i32 {
     let state = caller.data_mut();
-    // The context of the filter itself has no exchange.
+    // The root context has no HTTP stream, so it is not in `contexts`.
     if id != ROOT && !state.contexts.contains_key(&id) {
         return Status::BadArgument as i32;
     }

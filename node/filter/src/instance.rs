@@ -1,4 +1,4 @@
-//! A running module, and the calls into it.
+//! A running instance of a module, and the calls into it.
 
 use std::{
     sync::Arc,
@@ -18,14 +18,14 @@ use crate::{
     },
 };
 
-/// Most contexts that may wait for `proxy_done`. Beyond that the oldest is deleted: Envoy never waits, so some filters
-/// never call it.
+/// Maximum number of contexts that may wait for `proxy_done`. Beyond that, the oldest is deleted: Envoy never waits, so
+/// some filters never call it.
 const AWAITING_DONE_MAX: usize = 1024;
 
 /// The action by which the C++ SDK discards a chunk of a body (`StopIterationNoBuffer`).
 const DISCARD: i32 = 3;
 
-/// A filter has failed: it broke off, or took too long. The instance cannot be used any more.
+/// A fatal filter error, such as a trap or a timeout. The instance cannot be used afterwards.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct Crash(pub String);
@@ -40,10 +40,10 @@ pub struct Instance<S: HttpContext> {
     _ticker: Arc<Ticker>,
 }
 
-/// A function that a module may have.
+/// An optional exported function.
 type Export<P, R> = Option<TypedFunc<P, R>>;
 
-/// The functions of a module that are called when something happens. Most modules have a few of them.
+/// The event callbacks that a module exports. Most modules export only a few of them.
 struct Exports {
     create: Export<(i32, i32), ()>,
     done: Export<i32, i32>,
@@ -54,7 +54,7 @@ struct Exports {
     http_call_response: Export<(i32, i32, i32, i32, i32), ()>,
     grpc_receive: Export<(i32, i32, i32), ()>,
     grpc_close: Export<(i32, i32, i32), ()>,
-    /// The filter's callbacks for header fields, indexed by [`Direction`] like `body` and `trailers`.
+    /// The callbacks for headers, indexed by [`Direction`] like `body` and `trailers`.
     headers: [Export<(i32, i32, i32), i32>; 2],
     body: [Export<(i32, i32, i32), i32>; 2],
     trailers: [Export<(i32, i32), i32>; 2],
@@ -64,14 +64,14 @@ fn saturating_i32(n: usize) -> i32 {
     i32::try_from(n).unwrap_or(i32::MAX)
 }
 
-/// How many steps of the engine's time this is at least.
+/// Converts a duration to epoch ticks, rounding up so that a deadline never expires early.
 fn ticks(time: Duration) -> u64 {
     let ticks = time.as_nanos().div_ceil(TICK.as_nanos());
     u64::try_from(ticks).map_or(u64::MAX / 2, |ticks| ticks.min(u64::MAX / 2) + 1)
 }
 
 impl<S: HttpContext> Instance<S> {
-    /// Starts a module and gives it its settings.
+    /// Instantiates a module and passes it its configuration.
     pub fn start(program: &Program<S>, setup: &Arc<Setup>) -> Result<Self, Crash> {
         let state = HostState::new(Arc::clone(setup), Arc::clone(&program.options));
         let mut store = Store::new(program.instance_pre.module().engine(), state);
@@ -87,7 +87,7 @@ impl<S: HttpContext> Instance<S> {
             .get_typed_func(&mut store, "proxy_on_memory_allocate")
             .or_else(|_| module.get_typed_func(&mut store, "malloc"));
         store.data_mut().allocate = allocate.ok();
-        // A module for a library has `_initialize`, and `main` behind it; one for a program has `_start`.
+        // A WASI reactor exports `_initialize`, which `main` may follow; a WASI command exports `_start`.
         if let Ok(initialize) = module.get_typed_func::<(), ()>(&mut store, "_initialize") {
             initialize.call(&mut store, ()).map_err(|error| describe_crash(&store, &error))?;
             if let Ok(main) = module.get_typed_func::<(i32, i32), i32>(&mut store, "main") {
@@ -130,24 +130,24 @@ impl<S: HttpContext> Instance<S> {
             (ROOT, saturating_i32(program.options.vm_config.len())),
         )? == Some(0)
         {
-            return Err(instance.startup_failure("it refuses to start"));
+            return Err(instance.startup_failure("the module failed to start"));
         }
         if instance.run(limit, ROOT, configure.as_ref(), (ROOT, saturating_i32(setup.settings.len())))?
             == Some(0)
         {
-            return Err(instance.startup_failure("it refuses its `config`"));
+            return Err(instance.startup_failure("the module rejected its `config`"));
         }
         instance.store.data_mut().is_starting = false;
         Ok(instance)
     }
 
-    /// What is said of a filter that does not want to start, with its own words if there are any.
+    /// Builds the error for a filter that failed to start, and appends the last warning or error that the filter logged.
     fn startup_failure(&mut self, message: &str) -> Crash {
         let logged = self.store.data_mut().startup_error.take();
         Crash(logged.map_or_else(|| message.to_owned(), |logged| format!("{message}: {logged}")))
     }
 
-    /// Calls a function of the module, if it has that. `context`: what the call is about.
+    /// Calls a callback with `context` as the current context. Returns `None` if the module does not export it.
     fn run<P: WasmParams, R: WasmResults>(
         &mut self,
         limit: u64,
@@ -174,7 +174,7 @@ impl<S: HttpContext> Instance<S> {
         ticks(self.setup.timeout)
     }
 
-    /// Whether the filter has failed before, and can do nothing more.
+    /// Whether the filter has crashed, which makes the instance unusable.
     pub fn has_crashed(&self) -> bool {
         self.crash.is_some()
     }
@@ -184,7 +184,7 @@ impl<S: HttpContext> Instance<S> {
         self.exports.body[direction as usize].is_some() || self.exports.trailers[direction as usize].is_some()
     }
 
-    /// Tells the filter of a new exchange, and returns the id by which it knows it.
+    /// Creates an HTTP context in the filter for a new request, and returns the context id.
     pub fn open(&mut self, http_context: Arc<S>) -> Result<i32, Crash> {
         let id = loop {
             self.last_context = self.last_context.checked_add(1).unwrap_or(ROOT + 1);
@@ -198,8 +198,7 @@ impl<S: HttpContext> Instance<S> {
         Ok(id)
     }
 
-    /// Tells the filter of the head of a request or response. `fields`: how many there are. `is_end`: there is neither a
-    /// body nor a trailer.
+    /// Calls the filter's callback for request or response headers. `is_end` means that no body or trailers follow.
     pub fn head(
         &mut self,
         id: i32,
@@ -218,7 +217,7 @@ impl<S: HttpContext> Instance<S> {
         Ok(self.verdict(id, direction, action))
     }
 
-    /// Tells the filter of more bytes of a body. What it lets go on is in [`Instance::take_body`].
+    /// Buffers a body chunk and calls the filter's body callback. [`Instance::take_body`] returns the data to forward.
     pub fn body(
         &mut self,
         id: i32,
@@ -258,19 +257,19 @@ impl<S: HttpContext> Instance<S> {
         }
     }
 
-    /// Returns how many bytes of a body the filter holds.
+    /// Returns the number of body bytes that are buffered for the filter.
     pub fn buffered_len(&mut self, id: i32, direction: Direction) -> usize {
         self.store.data_mut().contexts.get_mut(&id).map_or(0, |context| context.body(direction).len())
     }
 
-    /// Moves the part of a body that the filter has held to the end of `to`.
+    /// Moves the buffered body data to the end of `to`.
     pub fn take_body(&mut self, id: i32, direction: Direction, to: &mut Vec<u8>) {
         if let Some(context) = self.store.data_mut().contexts.get_mut(&id) {
             to.append(context.body(direction));
         }
     }
 
-    /// Tells the filter of trailers.
+    /// Calls the filter's callback for request or response trailers.
     pub fn trailers(
         &mut self,
         id: i32,
@@ -284,7 +283,7 @@ impl<S: HttpContext> Instance<S> {
         Ok(self.verdict(id, direction, action))
     }
 
-    /// Ready once a filter that has said [`Verdict::Wait`] has decided.
+    /// Polls for the next verdict after the filter has paused the stream with [`Verdict::Wait`].
     pub fn poll(&mut self, id: i32, direction: Direction, cx: &Context<'_>) -> Poll<Result<Verdict, Crash>> {
         if let Some(crash) = &self.crash {
             return Poll::Ready(Err(crash.clone()));
@@ -300,8 +299,8 @@ impl<S: HttpContext> Instance<S> {
         }
     }
 
-    /// Ready once the filter has sent a local response or closed the stream from outside the callbacks of the request,
-    /// such as from a timer.
+    /// Polls for a local response or a stream close that the filter triggers outside the request's callbacks, such as
+    /// from a timer.
     pub fn poll_interrupt(&mut self, id: i32, cx: &Context<'_>) -> Poll<Verdict> {
         let Some(context) = self.store.data_mut().contexts.get_mut(&id) else { return Poll::Pending };
         if let Some(reply) = context.reply.take() {
@@ -314,7 +313,7 @@ impl<S: HttpContext> Instance<S> {
         Poll::Pending
     }
 
-    /// Tells the filter that an exchange is over. As in Envoy, it may log before it is asked whether it is done.
+    /// Notifies the filter that a request has completed. As in Envoy, `proxy_on_log` is called before `proxy_on_done`.
     pub fn close(&mut self, id: i32) -> Result<(), Crash> {
         let (log, done) = (self.exports.log.clone(), self.exports.done.clone());
         self.run(self.timeout_ticks(), id, log.as_ref(), id)?;
@@ -346,39 +345,39 @@ impl<S: HttpContext> Instance<S> {
         deleted.map(drop)
     }
 
-    /// Calls the filter because its period is over.
+    /// Calls the filter's `proxy_on_tick` callback, once its tick period has elapsed.
     pub fn tick(&mut self) -> Result<(), Crash> {
         let tick = self.exports.tick.clone();
         self.run(self.timeout_ticks(), ROOT, tick.as_ref(), ROOT)?;
         self.delete_done_contexts()
     }
 
-    /// Returns how often the filter wants [`Instance::tick`] to be called.
+    /// Returns the interval at which [`Instance::tick`] must be called, if the filter has set one.
     pub fn period(&self) -> Option<Duration> {
         self.store.data().tick_period
     }
 
-    /// Returns the queues whose items the filter wants to be told of.
+    /// Returns the ids of the shared queues that the filter has registered for notifications.
     pub fn queues(&self) -> &[u32] {
         &self.store.data().queues
     }
 
-    /// Tells the filter that a queue has an item.
+    /// Notifies the filter that a shared queue has a new item.
     pub fn on_queue_ready(&mut self, queue: u32) -> Result<(), Crash> {
         let function = self.exports.queue_ready.clone();
         self.run(self.timeout_ticks(), ROOT, function.as_ref(), (ROOT, queue.cast_signed()))?;
         self.delete_done_contexts()
     }
 
-    /// Returns the calls that the filter wants to make, and has not made yet.
+    /// Takes the HTTP and gRPC calls that the filter has queued, for the proxy to send.
     pub fn take_calls(&mut self) -> Vec<Call> {
         std::mem::take(&mut self.store.data_mut().queued_calls)
     }
 
-    /// Passes the response to one of its calls to the filter.
+    /// Delivers the response to an HTTP or gRPC call to the filter.
     ///
-    /// The ABI addresses it to the plugin context, also if the request that has made the call is over: SDKs free their
-    /// record of the call only then.
+    /// The ABI addresses it to the plugin context, even if the request that made the call has completed: SDKs free
+    /// their record of the call only then.
     pub fn on_call_response(&mut self, call: u32, response: CallResponse) -> Result<(), Crash> {
         let state = self.store.data_mut();
         let Some(PendingCall { context, protocol }) = state.pending_calls.remove(&call) else {
@@ -424,13 +423,13 @@ impl<S: HttpContext> Instance<S> {
         self.run(self.timeout_ticks(), context, function.as_ref(), (ROOT, call, argument)).map(drop)
     }
 
-    /// Forgets exchanges that the filter is done with at last.
+    /// Deletes the contexts for which the filter has called `proxy_done`.
     fn delete_done_contexts(&mut self) -> Result<(), Crash> {
         let done = std::mem::take(&mut self.store.data_mut().done_contexts);
         done.into_iter().try_for_each(|id| self.delete_context(id))
     }
 
-    /// Finds out what the filter wants. `action`: what it returned; `None`: it has no function for this.
+    /// Determines the verdict after a callback. `action` is its return value, or `None` if the module does not export it.
     fn verdict(&mut self, id: i32, direction: Direction, action: Option<i32>) -> Verdict {
         let Some(context) = self.store.data_mut().contexts.get_mut(&id) else { return Verdict::Go };
         let is_resumed = std::mem::take(&mut context.is_resumed[direction as usize]);
@@ -457,17 +456,19 @@ impl<S: HttpContext> ExportFinder<'_, S> {
         let function = self.module.get_func(&mut *self.store, name)?.typed(&*self.store);
         if let Err(error) = &function {
             let Setup { app, filter, .. } = &*self.store.data().setup;
-            tracing::warn!(%app, %filter, callback = name, %error, "ignoring a callback whose signature is not that of the ABI");
+            tracing::warn!(%app, %filter, callback = name, %error, "ignoring a callback whose signature does not match the ABI");
         }
         function.ok()
     }
 }
 
-/// Says why a call failed, and where in the module.
+/// Describes why a call into the module failed, and where in the module.
 fn describe_crash<S>(store: &Store<HostState<S>>, error: &wasmtime::Error) -> Crash {
     Crash(match error.downcast_ref::<wasmtime::Trap>() {
-        Some(wasmtime::Trap::Interrupt) => "it took too long".to_owned(),
-        _ if store.data().limiter.is_exhausted => "it ran out of memory: raise its `max_memory`".to_owned(),
+        Some(wasmtime::Trap::Interrupt) => "the module timed out".to_owned(),
+        _ if store.data().limiter.is_exhausted => {
+            "the module ran out of memory: raise its `max_memory`".to_owned()
+        }
         Some(_) | None => format!("{error:#}"),
     })
 }

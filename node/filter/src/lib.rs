@@ -1,9 +1,9 @@
-//! Filters in WebAssembly that follow the ABI "proxy-wasm" 0.2, as those of Envoy do: the side of the host.
+//! A host for WebAssembly filters that use the proxy-wasm ABI 0.2, like Envoy's Wasm filters.
 //!
-//! A [`Program`] is a compiled module. An [`Instance`] of it belongs to one thread of traffic, and sees many requests
-//! at once. The proxy tells it what happens to a request, and gets a [`Verdict`]. What a filter can read and change of
-//! the request is the proxy's own [`HttpContext`]. Nothing here waits for anything: calls to other services are left in an
-//! outbox, and their answers are handed in.
+//! A [`Program`] is a compiled module. Each [`Instance`] of it belongs to one worker thread and handles many requests
+//! concurrently. The proxy passes it the events of a request and gets back a [`Verdict`]. The proxy implements
+//! [`HttpContext`], through which a filter reads and modifies the request. Nothing here blocks or does I/O: calls to
+//! other services are queued for the proxy to send, and the proxy passes the responses back in.
 
 mod abi;
 mod engine;

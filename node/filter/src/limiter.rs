@@ -2,7 +2,7 @@
 
 use wasmtime::ResourceLimiter;
 
-/// Most entries of a table. The function table of a large module has some ten thousand.
+/// Maximum number of entries in a table. The function table of a large module has tens of thousands.
 const TABLE_ENTRIES_MAX: usize = 1 << 22;
 
 pub(crate) struct Limiter {

@@ -1,4 +1,4 @@
-//! The memory of a filter, and results that are put there.
+//! Reads and writes a filter's linear memory, and returns results through it.
 
 use wasmtime::{AsContext as _, AsContextMut as _, Caller};
 
@@ -7,11 +7,11 @@ use crate::{
     state::{HostState, HttpContext},
 };
 
-/// Why a function of the host does not do what it was asked for.
+/// Why a host function failed.
 pub(crate) enum HostError {
-    /// The filter is told.
+    /// An error status that is returned to the filter.
     Status(Status),
-    /// The filter has failed while it was asked for memory.
+    /// The filter's allocator trapped.
     Trap(wasmtime::Error),
 }
 
@@ -23,7 +23,7 @@ impl From<Status> for HostError {
 
 pub(crate) type HostResult = Result<(), HostError>;
 
-/// What a function of the host returns to the filter.
+/// Converts the result of a host function to the status code for the filter, or to a trap.
 pub(crate) fn to_status_code(result: HostResult) -> wasmtime::Result<i32> {
     match result {
         Ok(()) => Ok(OK),
@@ -32,7 +32,7 @@ pub(crate) fn to_status_code(result: HostResult) -> wasmtime::Result<i32> {
     }
 }
 
-/// A range of the filter's memory, by its address and length. They are unsigned there, though WebAssembly does not say.
+/// A range of the filter's memory: address and length. Both are unsigned, although WebAssembly passes them as `i32`.
 #[derive(Clone, Copy)]
 pub(crate) struct MemoryRange(pub(crate) i32, pub(crate) i32);
 
@@ -43,7 +43,7 @@ impl MemoryRange {
     }
 }
 
-/// Where the address and the length of a result are put.
+/// The two addresses in the filter's memory that receive the pointer and the length of a result.
 #[derive(Clone, Copy)]
 pub(crate) struct OutPointers(pub(crate) i32, pub(crate) i32);
 
@@ -84,7 +84,7 @@ pub(crate) fn write_u64<S: HttpContext>(
     write(caller, at, &value.to_le_bytes())
 }
 
-/// Writes a length; one that does not fit is never handed out, because the filter's memory is smaller.
+/// Writes a length as `u32`. Fails if it overflows, since such data would not fit into the filter's memory.
 pub(crate) fn write_size<S: HttpContext>(
     caller: &mut Caller<'_, HostState<S>>,
     at: i32,
@@ -93,7 +93,8 @@ pub(crate) fn write_size<S: HttpContext>(
     write_u32(caller, at, u32::try_from(size).map_err(|_| Status::InternalFailure)?)
 }
 
-/// Puts a result into memory that the filter allocates for it, and says where it is. An empty one needs none.
+/// Copies `bytes` into memory that the filter allocates, and writes their address and length to `out`. An empty result
+/// needs no allocation.
 pub(crate) fn return_bytes<S: HttpContext>(
     caller: &mut Caller<'_, HostState<S>>,
     bytes: &[u8],

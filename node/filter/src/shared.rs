@@ -1,4 +1,4 @@
-//! What all instances of an app's filters have in common: data, queues and metrics.
+//! State that all instances of an app's filters share: key-value data, queues and metrics.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -10,17 +10,18 @@ use metrics::{Counter, Gauge, counter, gauge};
 
 use crate::abi::Status;
 
-/// Most bytes that the filters of an app may keep in shared data and queues together.
+/// Maximum total size of the shared data and queues of an app's filters, in bytes.
 const BYTES_MAX: usize = 64 << 20;
-/// Most metrics that the filters of an app may define, and the longest name. Others become [`DISCARDED_METRIC`].
+/// Maximum number of metrics that an app's filters may define. Further ones, and those with a name longer than
+/// `NAME_BYTES_MAX`, get the id [`DISCARDED_METRIC`].
 const METRICS_MAX: usize = 1000;
 const NAME_BYTES_MAX: usize = 1024;
 /// The id of a metric that is not recorded. SDKs abort if a definition fails, and names may depend on requests.
 const DISCARDED_METRIC: u32 = u32::MAX;
-/// Most queues that the filters of an app may register.
+/// Maximum number of queues that an app's filters may register.
 const QUEUES_MAX: usize = 1000;
 
-/// Data, queues and metrics that the filters of an app share over all threads and versions.
+/// Data, queues and metrics that the filters of an app share across all worker threads and versions.
 pub struct Shared {
     app: Arc<str>,
     inner: Mutex<Inner>,
@@ -33,21 +34,21 @@ struct Inner {
     metrics: Vec<Metric>,
     /// Bytes in `data` and `queues`.
     bytes: usize,
-    /// Those who wait for items in queues.
+    /// The tasks that wait for a queue item.
     wakers: Vec<Waker>,
     has_discarded_metrics: bool,
 }
 
 struct VersionedValue {
     value: Vec<u8>,
-    /// Counts the changes, from 1.
+    /// The compare-and-swap token. Starts at 1 and is incremented on every write.
     version: u32,
 }
 
 struct Queue {
     name: Vec<u8>,
     items: VecDeque<Vec<u8>>,
-    /// How many items nobody has been told of.
+    /// Number of items for which no instance has been notified yet.
     pending_notifications: usize,
 }
 
@@ -89,7 +90,7 @@ impl Shared {
         self.inner().data.get(key).map(|entry| (entry.value.clone(), entry.version))
     }
 
-    /// Sets a value. `version`: the one that it must have if the key exists; 0 = any.
+    /// Sets a value. If the key exists, `version` must match its current version (compare-and-swap); 0 matches any.
     pub(crate) fn set(&self, key: &[u8], value: &[u8], version: u32) -> Result<(), Status> {
         let mut inner = self.inner();
         let existing = inner.data.get(key);
@@ -108,7 +109,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Returns the id of a queue, which is made if there is none by this name.
+    /// Returns the id of the queue with this name, creating the queue if it does not exist.
     pub(crate) fn register_queue(&self, name: &[u8]) -> Result<u32, Status> {
         let mut inner = self.inner();
         if let Some(queue) = inner.find_queue(name) {
@@ -121,7 +122,7 @@ impl Shared {
         u32::try_from(inner.queues.len()).map_err(|_| Status::InternalFailure)
     }
 
-    /// Returns the id of a queue, from 1.
+    /// Returns the id of the queue with this name. Ids start at 1.
     pub(crate) fn find_queue(&self, name: &[u8]) -> Option<u32> {
         self.inner().find_queue(name)
     }
@@ -146,7 +147,7 @@ impl Shared {
         Ok(item)
     }
 
-    /// Ready with one of `queues` once it has an item that nobody has been told of.
+    /// Polls `queues` for a new item and returns the id of its queue. Each item is reported to only one caller.
     pub fn poll_queues(&self, queues: &[u32], cx: &Context<'_>) -> Poll<u32> {
         let mut inner = self.inner();
         for id in queues {
@@ -163,7 +164,7 @@ impl Shared {
         Poll::Pending
     }
 
-    /// Returns the id of a metric, which is made if the filter has none by this name.
+    /// Returns the id of the filter's metric with this name and kind, creating the metric if it does not exist.
     pub(crate) fn define_metric(&self, filter: &Arc<str>, kind: i32, name: &[u8]) -> Result<u32, Status> {
         let name = &*String::from_utf8_lossy(name);
         let mut inner = self.inner();
@@ -179,7 +180,7 @@ impl Shared {
                 tracing::warn!(
                     app = %self.app,
                     %filter,
-                    "discarding filter metrics: an app may have {METRICS_MAX}, with names of up to {NAME_BYTES_MAX} bytes"
+                    "discarding filter metrics: the limit is {METRICS_MAX} per app, with names of up to {NAME_BYTES_MAX} bytes"
                 );
             }
             return Ok(DISCARDED_METRIC);
@@ -214,7 +215,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Sets a gauge, adds to a counter, or notes an observation in a histogram.
+    /// Sets a gauge, adds to a counter, or records an observation in a histogram.
     pub(crate) fn record(&self, metric: u32, value: i64) -> Result<(), Status> {
         let mut inner = self.inner();
         let Some(metric) = inner.metric(metric)? else { return Ok(()) };

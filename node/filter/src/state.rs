@@ -1,4 +1,4 @@
-//! What an instance knows while it runs, and the plain data that goes in and out.
+//! The host-side state of a running instance, and the data types that it exchanges with the proxy.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -19,45 +19,45 @@ use crate::{
 /// The id of the plugin context (root context), which belongs to no request.
 pub(crate) const ROOT: i32 = 1;
 
-/// An exchange as its filters see it: the fields of request and response, and facts about them.
+/// The view that filters have of one HTTP request and its response: header maps and properties.
 ///
-/// All filters of an exchange share it. Functions that a filter calls may come at any time until the exchange is over,
-/// so what is not there at the moment is not an error.
+/// All filters of a request share it. A filter may call these methods at any time until the request completes, so data
+/// that is not available yet is not an error.
 pub trait HttpContext: Send + Sync + 'static {
-    /// Returns all fields; `None`: there is no such map at the moment.
+    /// Returns all headers of a map, or `None` if the map is not currently available.
     fn fields(&self, map: Map) -> Option<Pairs>;
-    /// Returns the first value of a field.
+    /// Returns the first value of a header.
     fn field(&self, map: Map, name: &[u8]) -> Option<Vec<u8>>;
     /// Changes headers. Returns false only if the map does not exist or can no longer be changed: SDKs treat that as fatal.
     fn change(&self, map: Map, change: Change<'_>) -> bool;
-    /// Returns a fact by its path, such as `source`, `address`.
+    /// Returns a property by its path segments, such as `source`, `address`.
     fn property(&self, path: &[&[u8]]) -> Option<Vec<u8>>;
-    /// Keeps a value for the other filters of this exchange.
+    /// Stores a property that the other filters of this request can read.
     fn set_property(&self, path: &[&[u8]], value: &[u8]);
 }
 
-/// A change of fields.
+/// A modification of a header map.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change<'a> {
     All(Pairs),
     Add(&'a [u8], &'a [u8]),
-    /// Replaces the first field of this name and removes the others, or adds the field.
+    /// Replaces the first header with this name and removes the others, or adds the header if it is absent.
     Replace(&'a [u8], &'a [u8]),
     Remove(&'a [u8]),
 }
 
-/// What an instance is started with.
+/// The configuration that an instance is started with.
 pub struct Setup {
     pub filter: Arc<str>,
     pub app: Arc<str>,
-    /// What the module gets as its configuration.
+    /// The plugin configuration, which the module reads in `proxy_on_configure`.
     pub settings: Vec<u8>,
-    /// The names that calls to other services can go to.
+    /// The names of the pools that the filter may send HTTP and gRPC calls to.
     pub pools: Vec<String>,
     pub shared: Arc<Shared>,
-    /// The longest that one call into the module may take.
+    /// Timeout for one call into the module.
     pub timeout: Duration,
-    /// The longest that the module may take to start.
+    /// Timeout for starting the module.
     pub start_timeout: Duration,
     pub memory_bytes: usize,
 }
@@ -71,44 +71,44 @@ pub struct PluginOptions {
     pub vm_config: Vec<u8>,
 }
 
-/// What becomes of the part of an exchange that a filter was told of.
+/// A filter's decision about the headers, body chunk or trailers that were passed to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// The part that the filter was told of is passed on.
+    /// Continue: forward the data.
     Go,
-    /// The part that the filter was told of is held until the filter says otherwise.
+    /// Pause: hold the data until the filter resumes the stream.
     Wait,
-    /// The client gets this reply of the filter instead of the target's.
+    /// Send this local response to the client instead of the target's response.
     Reply(LocalReply),
-    /// The exchange is broken off.
+    /// Abort the request.
     Close,
 }
 
-/// An answer that a filter gives itself.
+/// A local response, which a filter sends to the client itself (`proxy_send_local_response`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LocalReply {
     pub status: u16,
     pub fields: Pairs,
     pub body: Vec<u8>,
-    /// The status for clients that speak gRPC.
+    /// The status code for gRPC clients.
     pub grpc_status: Option<u32>,
 }
 
-/// A request of a filter to another service.
+/// An HTTP request that a filter sends to another service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Call {
     pub id: u32,
     pub pool: String,
-    /// The header fields of the request, with `:method`, `:authority` and `:path`.
+    /// The request headers, including `:method`, `:authority` and `:path`.
     pub fields: Pairs,
     pub body: Vec<u8>,
     pub timeout: Duration,
 }
 
-/// What another service has answered.
+/// The response to an HTTP or gRPC call that a filter made.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CallResponse {
-    /// The header fields of the answer, with `:status`; empty = there was no answer in time.
+    /// The response headers, including `:status`. Empty if no response arrived in time.
     pub fields: Pairs,
     pub body: Vec<u8>,
     pub trailers: Pairs,
@@ -128,7 +128,7 @@ pub(crate) enum CallProtocol {
     Grpc,
 }
 
-/// The data of an instance that the functions of the host work on.
+/// The per-instance state that host functions operate on.
 pub(crate) struct HostState<S> {
     pub(crate) setup: Arc<Setup>,
     pub(crate) options: Arc<PluginOptions>,
@@ -136,42 +136,42 @@ pub(crate) struct HostState<S> {
     /// Allocates memory inside the filter.
     pub(crate) allocate: Option<TypedFunc<i32, i32>>,
     pub(crate) limiter: Limiter,
-    /// The exchanges in progress, by the ids that the filter knows them by.
+    /// The requests in flight, by context id.
     pub(crate) contexts: HashMap<i32, StreamState<S>>,
-    /// The context that functions of the host are about.
+    /// The id of the effective context, which host functions apply to.
     pub(crate) current: i32,
-    /// How often the filter wants to be called without a reason.
+    /// The interval at which `proxy_on_tick` must be called, if the filter has set one.
     pub(crate) tick_period: Option<Duration>,
-    /// Calls that nobody has taken out to make them.
+    /// Calls that the proxy has not yet taken for sending.
     pub(crate) queued_calls: Vec<Call>,
     /// The calls in progress, by id.
     pub(crate) pending_calls: HashMap<u32, PendingCall>,
     pub(crate) last_call: u32,
-    /// The answer that the filter is being told of.
+    /// The call response that is being delivered to the filter.
     pub(crate) call_response: CallResponse,
     /// The status of the gRPC call whose failure is being reported.
     pub(crate) grpc_failure: Option<GrpcError>,
-    /// The queues whose items the filter wants to be told of.
+    /// The shared queues that the filter has registered for notifications.
     pub(crate) queues: Vec<u32>,
     pub(crate) is_starting: bool,
-    /// The last warning or error that the filter has logged while it started.
+    /// The last warning or error that the filter logged during startup.
     pub(crate) startup_error: Option<String>,
-    /// Contexts that the filter has declared done after it had asked for more time.
+    /// Contexts for which the filter has called `proxy_done`, and which can now be deleted.
     pub(crate) done_contexts: Vec<i32>,
     /// Contexts of finished requests that wait for `proxy_done`, oldest first.
     pub(crate) awaiting_done: VecDeque<i32>,
 }
 
-/// What an instance knows of one exchange.
+/// The state that an instance keeps for one HTTP request and its response.
 pub(crate) struct StreamState<S> {
     pub(crate) http_context: Arc<S>,
-    /// The bodies as far as they are held, by [`Direction`].
+    /// The buffered body data, indexed by [`Direction`].
     bodies: [Vec<u8>; 2],
-    /// Whether the filter lets the exchange go on that it had stopped, by [`Direction`].
+    /// Whether the filter has called `proxy_continue_stream` to resume the paused stream, indexed by [`Direction`].
     pub(crate) is_resumed: [bool; 2],
     pub(crate) reply: Option<LocalReply>,
     pub(crate) is_closed: bool,
-    /// The task that waits for the filter to decide.
+    /// The task that is waiting for the filter's verdict.
     pub(crate) waker: Option<Waker>,
 }
 

@@ -1,4 +1,4 @@
-//! The few functions of WASI that modules need because their standard libraries do. There are no files, arguments or
+//! The minimal subset of WASI that the standard libraries of modules need. There are no files, arguments or environment
 //! variables.
 
 use std::{sync::LazyLock, time::Duration};
@@ -21,10 +21,10 @@ const NOT_SUPPORTED: i32 = 58;
 const STDOUT: i32 = 1;
 const STDERR: i32 = 2;
 
-/// Most random bytes that are made at once.
+/// Maximum number of bytes per `random_get` call.
 const RANDOM_BYTES_MAX: usize = 64 * 1024;
 
-/// Sizes of `subscription` and `event`, in bytes, and the type of both that is a clock.
+/// Sizes of WASI's `subscription` and `event` structs in bytes, and the event type of a clock.
 const SUBSCRIPTION_BYTES: usize = 48;
 const EVENT_BYTES: usize = 32;
 const EVENT_CLOCK: u8 = 0;
@@ -32,7 +32,7 @@ const EVENT_CLOCK: u8 = 0;
 /// The right to call `fd_write`.
 const RIGHTS_FD_WRITE: u8 = 1 << 6;
 
-/// Both names of the interface that compilers use.
+/// The two import module names that compilers use for WASI.
 const MODULES: [&str; 2] = ["wasi_snapshot_preview1", "wasi_unstable"];
 
 fn to_errno<E>(result: Result<(), E>) -> i32 {
@@ -60,7 +60,7 @@ pub(crate) fn link<S: HttpContext>(
             .func_wrap(module, "fd_fdstat_get", fd_fdstat_get)?
             .func_wrap(module, "poll_oneoff", poll_oneoff)?
             .func_wrap(module, "proc_exit", |code: i32| -> wasmtime::Result<()> {
-                Err(wasmtime::Error::msg(format!("it has ended itself with code {code}")))
+                Err(wasmtime::Error::msg(format!("the module exited with code {code}")))
             })?;
     }
     Ok(())
@@ -130,7 +130,7 @@ fn clock_res_get<S: HttpContext>(mut caller: Caller<'_, HostState<S>>, clock: i3
     }
 }
 
-/// Says that there are no elements, and that they need no memory.
+/// Implements `environ_sizes_get` and `args_sizes_get`: reports zero elements and zero bytes.
 fn empty_sizes_get<S: HttpContext>(mut caller: Caller<'_, HostState<S>>, elements: i32, bytes: i32) -> i32 {
     to_errno(write_size(&mut caller, elements, 0).and_then(|()| write_size(&mut caller, bytes, 0)))
 }
@@ -184,7 +184,7 @@ pub(crate) fn nanoseconds(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
-#[expect(clippy::disallowed_methods, reason = "filters ask for the time of day")]
+#[expect(clippy::disallowed_methods, reason = "filters read the wall clock")]
 pub(crate) fn time_of_day() -> Duration {
     std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default()
 }

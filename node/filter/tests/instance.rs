@@ -1,4 +1,4 @@
-//! Small filters in the text format of WebAssembly, and what the host makes of them.
+//! Runs small filters, written in the WebAssembly text format, against the proxy-wasm host.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -12,7 +12,7 @@ use flotilla_filter::{
     PluginOptions, Program, Setup, Shared, Verdict,
 };
 
-/// The request headers of an exchange, and nothing else.
+/// An HTTP context that has only request headers.
 #[derive(Default)]
 struct Headers(Mutex<Pairs>);
 
@@ -67,7 +67,7 @@ fn start(functions: &str) -> Result<Instance<Headers>, String> {
     Instance::start(&program, &Arc::new(setup())).map_err(|crash| crash.to_string())
 }
 
-/// Tells a filter of a request without a body.
+/// Runs the filter's request headers callback for a request without a body.
 fn run_request(instance: &mut Instance<Headers>, headers: &Arc<Headers>) -> Result<Verdict, String> {
     let opened = instance.open(Arc::clone(headers));
     let result = opened.and_then(|id| instance.head(id, Direction::Request, 0, true));
@@ -88,18 +88,18 @@ fn a_filter_adds_a_header_and_continues_the_request() {
     let headers = Arc::<Headers>::default();
     assert_eq!(run_request(&mut instance, &headers), Ok(Verdict::Go));
     assert_eq!(*headers.0.lock().unwrap(), [(b"x-seen".to_vec(), b"yes".to_vec())]);
-    assert!(!instance.reads_body(Direction::Request), "it has no function for that");
+    assert!(!instance.reads_body(Direction::Request), "the filter exports no body callback");
 }
 
 #[test]
 fn an_invalid_module_is_rejected_with_the_reason() {
     for (module, expected) in [
-        (&b"GET / HTTP/1.1"[..], "no valid WebAssembly module"),
-        (b"(module)", "no valid WebAssembly module"),
-        (b"\0asm\x01\0\0\0", "does not say which version"),
+        (&b"GET / HTTP/1.1"[..], "invalid WebAssembly module"),
+        (b"(module)", "invalid WebAssembly module"),
+        (b"\0asm\x01\0\0\0", "does not declare an ABI version"),
         (
             &wat::parse_str(r#"(module (func (export "proxy_abi_version_0_1_0")))"#).unwrap(),
-            "follows version 0.1.0",
+            "unsupported proxy-wasm ABI version 0.1.0",
         ),
     ] {
         let error = Program::<Headers>::compile(module).err().unwrap().to_string();
@@ -111,7 +111,11 @@ fn an_invalid_module_is_rejected_with_the_reason() {
 fn a_filter_that_rejects_its_configuration_does_not_start() {
     let rejects = r#"(func (export "proxy_on_configure") (param i32 i32) (result i32)
         (i32.ne (local.get 1) (i32.const 8)))"#;
-    assert_eq!(start(rejects).err().as_deref(), Some("it refuses its `config`"), "the length of `settings`");
+    assert_eq!(
+        start(rejects).err().as_deref(),
+        Some("the module rejected its `config`"),
+        "the length of `settings`"
+    );
 }
 
 #[test]
@@ -129,7 +133,7 @@ fn a_filter_that_traps_fails_permanently_and_reports_the_function() {
 fn a_filter_that_never_returns_is_stopped() {
     let loops = r#"(func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32) (loop (br 0)) i32.const 0)"#;
     let mut instance = start(loops).unwrap();
-    assert_eq!(run_request(&mut instance, &Arc::default()), Err("it took too long".to_owned()));
+    assert_eq!(run_request(&mut instance, &Arc::default()), Err("the module timed out".to_owned()));
 }
 
 #[test]
@@ -141,12 +145,12 @@ fn a_filter_cannot_grow_its_memory_beyond_the_limit() {
     assert_eq!(
         run_request(&mut instance, &Arc::default()),
         Ok(Verdict::Go),
-        "there is room for fifteen more"
+        "15 more pages are within the limit"
     );
     assert_eq!(
         run_request(&mut instance, &Arc::default()),
         Ok(Verdict::Wait),
-        "the function says that there was none"
+        "the filter pauses because `memory.grow` failed"
     );
 }
 
@@ -158,7 +162,7 @@ fn a_request_is_paused_until_the_response_to_an_http_call() {
         (import "env" "proxy_continue_stream" (func $continue (param i32) (result i32)))
         (import "env" "proxy_send_local_response"
             (func $reply (param i32 i32 i32 i32 i32 i32 i32 i32) (result i32)))"#;
-    // Three fields with names and values of these lengths, each with a zero behind it.
+    // A serialized map of three headers: the lengths of names and values, then each string with a trailing NUL.
     let fields = r#"\03\00\00\00\07\00\00\00\03\00\00\00\05\00\00\00\01\00\00\00\0a\00\00\00\01\00\00\00"#;
     let texts = r#":method\00GET\00:path\00/\00:authority\00a\00"#;
     let functions = format!(
@@ -195,7 +199,7 @@ fn a_request_is_paused_until_the_response_to_an_http_call() {
         assert!(instance.poll(id, Direction::Request, &cx).is_pending());
         instance.on_call_response(call.id, response).unwrap();
         let std::task::Poll::Ready(result) = instance.poll(id, Direction::Request, &cx) else {
-            panic!("it waits")
+            panic!("the request is still paused")
         };
         assert_eq!(result.unwrap(), expected);
         instance.close(id).unwrap();
@@ -275,7 +279,7 @@ fn a_call_response_goes_to_the_plugin_context_even_after_its_request() {
     let imports = r#"(import "env" "proxy_http_call" (func $call (param i32 i32 i32 i32 i32 i32 i32 i32 i32 i32) (result i32)))
         (import "env" "proxy_set_tick_period_milliseconds" (func $period (param i32) (result i32)))"#;
     // `Host` stands for `:authority`, and `My_pool` for `my-pool`. The tick period shows which context id the callback
-    // has got.
+    // received.
     let functions = r#"(data (i32.const 0) "My_pool")
         (data (i32.const 16) "\03\00\00\00\07\00\00\00\03\00\00\00\05\00\00\00\01\00\00\00\04\00\00\00\01\00\00\00"
             ":method\00GET\00:path\00/\00Host\00a\00")
@@ -319,5 +323,5 @@ fn an_earlier_continue_does_not_undo_a_pause() {
 #[test]
 fn a_filter_that_runs_out_of_memory_is_reported_as_such() {
     let grows = r#"(func (export "_initialize") (drop (memory.grow (i32.const 16))) unreachable)"#;
-    assert_eq!(start(grows).err().as_deref(), Some("it ran out of memory: raise its `max_memory`"));
+    assert_eq!(start(grows).err().as_deref(), Some("the module ran out of memory: raise its `max_memory`"));
 }

@@ -12,7 +12,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const ROUNDS: usize = 20;
 const ROUND: Duration = Duration::from_millis(20);
-/// Steps between two looks at the clock.
+/// Steps between two clock reads.
 const BATCH: u32 = 1000;
 
 fn main() {
@@ -45,7 +45,7 @@ fn main() {
     }
 }
 
-/// The best of some rounds: what disturbs a round only ever makes it longer.
+/// Returns the time per step in the fastest round, because noise only ever makes a round slower.
 fn nanoseconds(step: &mut Step) -> f64 {
     let mut best = f64::INFINITY;
     for _ in 0..ROUNDS {

@@ -1,9 +1,9 @@
-//! What many apps cost: the time to compile them, to bind and serve them, to change one of them, and
-//! the memory they take while nothing happens; each with a port of its own, and all on one port by their hosts.
+//! Measures the cost of many apps: the time to compile, bind and serve them, the time to change one, and their idle
+//! memory. The apps either have one port each, or share one port by host name.
 //!
-//! `cargo bench -p flotilla-proxy --bench scale`. A listening port takes two descriptors per worker,
-//! so how many apps get one depends on `ulimit -n`; all of them are compiled. With `--features without-metrics` a
-//! request costs less by what counting costs.
+//! `cargo bench -p flotilla-proxy --bench scale`. A listening port needs two file descriptors per worker, so the number
+//! of apps that get one depends on `ulimit -n`; all of them are compiled. Compare with `--features without-metrics` to
+//! see what metrics cost per request.
 
 #![allow(clippy::print_stdout, clippy::unwrap_used, reason = "a program that prints and may fail")]
 
@@ -25,10 +25,10 @@ use tokio::time::Instant;
 const APPS: usize = 10_000;
 const ROUTES_PER_APP: usize = 10;
 const CHANGES: u32 = 100;
-/// Requests on one connection, which may not ask for more than 10,000.
+/// Requests on one connection, which is limited to 10,000.
 const REQUESTS: u32 = 8_000;
 
-/// As in the real program: what is kept per app depends on it.
+/// The allocator of the real binary, because memory per app depends on it.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -49,7 +49,7 @@ const ROWS: [Row; 7] = [
     Row::OnePort(APPS),
 ];
 
-/// Each row in a process of its own: it would take up what the row before has freed, and seem small.
+/// Runs each row in its own process. Otherwise it would reuse memory that the previous row has freed, and appear too small.
 fn main() {
     if let Some(row) = env::args().skip(1).find_map(|argument| argument.parse::<usize>().ok()) {
         return run(ROWS[row]);
@@ -87,7 +87,7 @@ async fn compile_only() {
     proxy.shutdown(Duration::ZERO).await;
 }
 
-/// `what` says where `ports` lets them listen.
+/// `what` describes the port layout that `ports` produces, for the report.
 async fn measure_serving(apps: usize, what: &str, ports: fn(usize) -> Vec<PortConfig>, origin: SocketAddr) {
     let proxy = start();
     let before = resident_kib();
@@ -117,7 +117,7 @@ async fn measure_serving(apps: usize, what: &str, ports: fn(usize) -> Vec<PortCo
     proxy.shutdown(Duration::ZERO).await;
 }
 
-/// CPU time of the traffic thread per request, most of it in the kernel.
+/// Returns the worker thread's CPU time per request, most of which is spent in the kernel.
 fn cpu_per_request(address: SocketAddr, app: usize) -> Duration {
     let mut client = TcpStream::connect(address).unwrap();
     client.set_nodelay(true).unwrap();
@@ -150,7 +150,7 @@ fn worker_cpu_nanos() -> u64 {
     tasks.filter_map(of).sum()
 }
 
-/// One connection at a time, which is all that is made.
+/// Starts an origin with a thread per connection; the benchmark opens only one at a time.
 fn start_origin() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -212,14 +212,14 @@ fn app(number: usize, ports: Vec<PortConfig>) -> AppConfig {
     app
 }
 
-/// 1,000 ports on each loopback address, below those the kernel gives out.
+/// Assigns 1,000 ports per loopback address, below the ephemeral port range.
 fn port(number: usize) -> Vec<PortConfig> {
     let address = IpAddr::V4(Ipv4Addr::new(127, 77, 0, u8::try_from(number / 1000).unwrap()));
     let port = u16::try_from(20_000 + number % 1000).unwrap();
     vec![PortConfig::new(SocketAddr::new(address, port), Protocol::Http)]
 }
 
-/// All of them on one, each by ten hosts of its own.
+/// Puts all apps on one port, each with ten host names of its own.
 fn shared_port(number: usize) -> Vec<PortConfig> {
     let listen = SocketAddr::new(Ipv4Addr::new(127, 77, 1, 0).into(), 20_000);
     let hosts = (0..ROUTES_PER_APP).map(|route| format!("h{route}.app-{number}.test")).collect();

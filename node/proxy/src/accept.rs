@@ -1,5 +1,5 @@
-//! Everything between the listening socket and the app: accepting connections, deciding who may come in, reading the
-//! first bytes, and TLS.
+//! Everything between the listening socket and the app: accepting connections, admission control, reading the PROXY
+//! header or the ClientHello, and TLS termination.
 
 pub(crate) mod access;
 pub(crate) mod address;

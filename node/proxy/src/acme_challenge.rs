@@ -1,7 +1,7 @@
-//! Proofs for certificate authorities that names lead to this proxy.
+//! Responds to ACME challenges, which prove to a CA that a host name points to this proxy.
 //!
-//! An authority asks before it signs: for a text by HTTP (RFC 8555 §8.3), or for a certificate by TLS (RFC 8737). These
-//! questions are answered on every port, whichever app has it, and all others go to the apps as ever.
+//! Supports http-01 (RFC 8555 §8.3) and tls-alpn-01 (RFC 8737). Challenge requests are handled on every port, whichever
+//! app owns it; all other traffic goes to the apps as usual.
 
 use std::{
     collections::HashMap,
@@ -22,21 +22,21 @@ use rustls::{
 
 use crate::http::head::Head;
 
-/// Where authorities ask by HTTP.
+/// The path prefix of http-01 challenge requests.
 const HTTP_01_PATH: &str = "/.well-known/acme-challenge/";
-/// The protocol in which they ask by TLS.
+/// The ALPN protocol of tls-alpn-01 challenges.
 const ACME_TLS_ALPN: &[u8] = b"acme-tls/1";
 
-/// Everything that authorities may ask for now.
+/// The responses to all pending ACME challenges.
 #[derive(Default)]
 pub struct AcmeChallenges {
-    /// Answers by the token that is asked for.
+    /// The key authorizations for http-01, by token.
     pub http: HashMap<String, String>,
-    /// Certificates with their keys by the name that is asked for.
+    /// The certificates and keys for tls-alpn-01, by server name.
     pub tls: HashMap<String, (CertificateDer<'static>, PrivateKeyDer<'static>)>,
 }
 
-/// The proofs as the workers find them. Nearly always there are none, and that costs a request one look at a flag.
+/// The ACME challenge responses that workers serve. There are usually none, in which case a request costs one atomic load.
 #[derive(Default)]
 pub(crate) struct ChallengeStore {
     has_challenges: AtomicBool,
@@ -57,7 +57,7 @@ impl ChallengeStore {
         Ok(())
     }
 
-    /// The whole response to an authority's request; `None` for all other requests.
+    /// Returns the complete HTTP response to an http-01 challenge request; `None` for all other requests.
     pub(crate) fn http_response(&self, request: &Head) -> Option<Bytes> {
         if !self.has_challenges.load(Relaxed) {
             return None;
@@ -72,7 +72,7 @@ impl ChallengeStore {
         )))
     }
 
-    /// The settings for an authority's handshake; `None` for all other clients.
+    /// Returns the TLS config for a tls-alpn-01 handshake; `None` for all other clients.
     pub(crate) fn tls_config(&self, hello: &ClientHello<'_>) -> Option<Arc<ServerConfig>> {
         if !self.has_challenges.load(Relaxed) {
             return None;
@@ -89,7 +89,7 @@ fn server_config(
     key: PrivateKeyDer<'static>,
 ) -> Result<Arc<ServerConfig>, rustls::Error> {
     let provider = crate::tls::provider();
-    // Not compared with its certificate: rustls refuses to read the extension that makes this one a proof.
+    // The key is not checked against the certificate, because rustls rejects its critical `acmeIdentifier` extension.
     let key = provider.key_provider.load_private_key(key)?;
     let certified = SingleCertAndKey::from(CertifiedKey::new(vec![certificate], key));
     let mut server = ServerConfig::builder_with_provider(provider)

@@ -1,4 +1,4 @@
-//! The steps of a request one by one, for `benches/micro.rs`. This is not part of the public interface.
+//! The individual steps of request processing, for `benches/micro.rs`. Not part of the public API.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
@@ -25,10 +25,10 @@ use crate::{
     },
 };
 
-/// A function that does one step each time it is called.
+/// A closure that runs one benchmarked step per call.
 pub type Step = Box<dyn FnMut()>;
 
-/// Header fields like those that a browser sends.
+/// Typical request headers of a browser.
 const HEADERS: [(&str, &str); 9] = [
     ("Host", "shop.example.com"),
     ("User-Agent", "Mozilla/5.0 (X11; Linux x86_64; rv:140.0) Gecko/20100101 Firefox/140.0"),
@@ -81,7 +81,7 @@ pub fn rewrite_request() -> Step {
     let client_info = ClientInfo::new(SocketAddr::from((Ipv4Addr::new(192, 0, 2, 7), 4711)), 8080, false);
     Box::new(move || {
         assert_eq!(head.parse_request(text.as_bytes(), HEAD_BYTES_MAX), Ok(Some(text.len())));
-        let body = headers::check_request(&head, &Method::GET).expect("nothing is wrong with it");
+        let body = headers::check_request(&head, &Method::GET).expect("the request is valid");
         headers::sanitize_request(
             &mut head,
             &client_info,
@@ -148,7 +148,7 @@ pub fn pool() -> Step {
     );
     let (connection, peer) = runtime.block_on(async {
         let listener = tokio::net::TcpListener::bind(address(0)).await.expect("a port");
-        let stream = tokio::net::TcpStream::connect(listener.local_addr().expect("it is bound")).await;
+        let stream = tokio::net::TcpStream::connect(listener.local_addr().expect("a bound listener")).await;
         let (peer, _) = listener.accept().await.expect("a connection");
         (UpstreamConn::new(stream.expect("a connection").into(), &counters), peer)
     });
@@ -157,7 +157,7 @@ pub fn pool() -> Step {
         let _open = (&runtime, &peer);
         let connection = endpoint
             .checkout(&mut Context::from_waker(Waker::noop()), UpstreamProtocol::Http1)
-            .expect("it is still open");
+            .expect("the pooled connection is still open");
         endpoint.checkin(connection, 0);
     })
 }

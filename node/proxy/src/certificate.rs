@@ -1,4 +1,4 @@
-//! Certificates that are kept elsewhere than in files: how they are validated, stored and chosen.
+//! Certificates that are held in memory rather than in files: validation, storage and selection.
 
 use std::{path::Path, sync::Arc, time::SystemTime};
 
@@ -24,42 +24,42 @@ pub mod store;
 /// Length of a line of base64 in PEM (RFC 7468 §2).
 const PEM_LINE_LENGTH: usize = 64;
 
-/// A certificate that goes with its key.
+/// A validated certificate chain and its matching private key, in PEM.
 pub struct CertifiedPem {
-    /// PEM of the certificate, and behind each certificate that of its issuer.
+    /// PEM of the chain: the leaf certificate first, each certificate followed by its issuer.
     pub chain: String,
     /// PEM of the private key. It must not be written anywhere in clear text.
     pub key: String,
     pub facts: CertificateInfo,
 }
 
-/// Facts that a certificate states about itself.
+/// Names, issuer and validity period of a certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CertificateInfo {
     /// Host names in lower case, and IP addresses, that the certificate is valid for.
     pub hosts: Vec<String>,
-    /// Name of the authority that issued the certificate, for people.
+    /// Human-readable name of the issuing CA.
     pub issuer: String,
     /// Serial number in hexadecimal digits.
     pub serial: String,
-    /// When the certificate begins to hold, in seconds since 1970.
+    /// Start of the validity period, in seconds since 1970.
     pub not_before: i64,
     /// When the certificate expires, in seconds since 1970.
     pub not_after: i64,
-    /// Whether its extended key usage rules out that a server uses it.
+    /// Whether the certificate's extended key usage excludes server authentication.
     pub is_not_for_servers: bool,
-    /// Whether it has no Authority Key Identifier, which strict verifiers require (RFC 5280 §4.2.1.1).
+    /// Whether the certificate has no Authority Key Identifier, which strict verifiers require (RFC 5280 §4.2.1.1).
     pub lacks_authority_key_id: bool,
 }
 
-/// Reads a certificate and its key as people save them. `key`: may be the same as `chain`. `Err` says what is wrong, and
-/// repeats nothing of the key.
+/// Parses and validates a certificate chain and its key from the contents of PEM files. `key` may be the same as
+/// `chain`. The error describes the problem and contains no key material.
 pub fn check(chain: Vec<u8>, key: Vec<u8>) -> Result<CertifiedPem, String> {
     let [chain, key] = [chain, key].map(|bytes| Secret::new(strip_bom(bytes)));
     let chain = Pem::parse(Path::new("the certificate"), &chain)?;
     let key = Pem::parse(Path::new("the key"), &key)?;
     let certificates::ValidatedChain { chain, key } = certificates::check(&chain, &key)?;
-    let facts = chain.first().and_then(CertificateInfo::from_der).ok_or("the certificate cannot be read")?;
+    let facts = chain.first().and_then(CertificateInfo::from_der).ok_or("failed to parse the certificate")?;
     Ok(CertifiedPem {
         chain: chain.iter().map(|link| pem("CERTIFICATE", link)).collect(),
         key: match &key {
@@ -71,13 +71,13 @@ pub fn check(chain: Vec<u8>, key: Vec<u8>) -> Result<CertifiedPem, String> {
     })
 }
 
-/// Returns the TLS settings for clients of a server whose certificate comes from one of the authorities in `roots`, a PEM
-/// file; `None` = from one that this machine believes.
+/// Returns a TLS client configuration that trusts the CAs in `roots`, the contents of a PEM file; `None` = the system's
+/// trust store.
 pub fn client(roots: Option<Vec<u8>>) -> Result<Arc<ClientConfig>, String> {
     let roots = match roots {
         Some(roots) => {
             let roots = Secret::new(strip_bom(roots));
-            certificates::roots(&Pem::parse(Path::new("the authority"), &roots)?)?
+            certificates::roots(&Pem::parse(Path::new("the CA file"), &roots)?)?
         }
         None => certificates::system_roots()?,
     };
@@ -110,7 +110,7 @@ impl CertificateInfo {
         })
     }
 
-    /// Whether clients that ask for `host` may be shown the certificate. A pattern `*.example.com` is a host as well.
+    /// Whether the certificate is valid for `host`, which may itself be a wildcard such as `*.example.com`.
     pub fn covers(&self, host: &str) -> bool {
         let host = host.to_ascii_lowercase();
         let parent = host.split_once('.').map(|(_, parent)| parent);
@@ -120,9 +120,9 @@ impl CertificateInfo {
     }
 }
 
-/// The time in seconds since 1970.
+/// The current time in seconds since 1970.
 pub(crate) fn now() -> i64 {
-    #[allow(clippy::disallowed_methods, reason = "certificates are valid between times of day")]
+    #[allow(clippy::disallowed_methods, reason = "certificate validity is in wall-clock time")]
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
 }

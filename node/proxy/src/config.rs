@@ -1,6 +1,6 @@
 //! Settings of the proxy and its apps: plain data with every default filled in.
 //!
-//! The module knows no file formats and nothing about clusters. Only host names are left to look up later.
+//! This module is independent of file formats and of clustering. Only host names remain to be resolved later.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
@@ -52,10 +52,11 @@ pub struct AppConfig {
     pub ports: Vec<PortConfig>,
     /// Named groups of targets. TCP sessions, and requests that match no route, go to the pool `default`.
     pub pools: BTreeMap<String, PoolConfig>,
-    /// Routes for HTTP requests, in order; the first one that matches takes the request.
+    /// Routes for HTTP requests, in order; the first match wins.
     pub routes: Vec<RouteConfig>,
-    /// Whether paths are matched, rewritten and forwarded exactly as the client sent them. Otherwise all decisions use the
-    /// normalised path, and a path that a target could read as belonging to another route is refused with 400.
+    /// Whether paths are matched, rewritten and forwarded exactly as the client sent them. Otherwise all decisions use
+    /// the normalised path, and a path that a target could interpret as belonging to another route is rejected with
+    /// 400.
     pub raw_paths: bool,
     pub timeouts: Timeouts,
     pub limits: Limits,
@@ -63,11 +64,11 @@ pub struct AppConfig {
     pub access: AccessConfig,
     /// Compression of responses; `None` = off.
     pub compression: Option<CompressionConfig>,
-    /// Pages for errors.
+    /// Custom error pages.
     pub error_pages: Vec<ErrorPageConfig>,
     /// Access log; `None` = off.
     pub log: Option<Arc<LogConfig>>,
-    /// Traces of requests; `None` = off.
+    /// Request tracing; `None` = off.
     pub trace: Option<TraceConfig>,
     pub metrics: MetricsDetail,
     /// Filters that requests pass through, in order, before the layers.
@@ -77,8 +78,8 @@ pub struct AppConfig {
 }
 
 impl AppConfig {
-    /// Returns generation 1 of an app that serves HTTP at one address and spreads the requests over `targets`
-    /// (`host:port` each). Everything else has its default; change it with `..AppConfig::http(…)`.
+    /// Returns generation 1 of an app that serves HTTP at one address and balances the requests across `targets`
+    /// (`host:port` each). Everything else has its default; override it with `..AppConfig::http(…)`.
     pub fn http<T: Into<String>>(
         app: &str,
         listen: SocketAddr,
@@ -87,14 +88,14 @@ impl AppConfig {
         Self::new(app, PortConfig::new(listen, Protocol::Http), PoolConfig::new(targets))
     }
 
-    /// Returns generation 1 of an app that serves TCP at one address and spreads the sessions over `targets`
-    /// (`host:port` each). Everything else has its default; change it with `..AppConfig::tcp(…)`.
+    /// Returns generation 1 of an app that serves TCP at one address and balances the sessions across `targets`
+    /// (`host:port` each). Everything else has its default; override it with `..AppConfig::tcp(…)`.
     pub fn tcp<T: Into<String>>(app: &str, listen: SocketAddr, targets: impl IntoIterator<Item = T>) -> Self {
         Self::new(app, PortConfig::new(listen, Protocol::Tcp), PoolConfig::new(targets))
     }
 
-    /// Returns generation 1 of an app that serves UDP at one address and spreads the sessions over `targets`
-    /// (`host:port` each). Everything else has its default; change it with `..AppConfig::udp(…)`.
+    /// Returns generation 1 of an app that serves UDP at one address and balances the sessions across `targets`
+    /// (`host:port` each). Everything else has its default; override it with `..AppConfig::udp(…)`.
     pub fn udp<T: Into<String>>(app: &str, listen: SocketAddr, targets: impl IntoIterator<Item = T>) -> Self {
         let mut pool = PoolConfig::new(targets);
         pool.check.kind = CheckKind::Udp { send: String::new(), expect: String::new() };

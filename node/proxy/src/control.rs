@@ -1,9 +1,9 @@
-//! The state of the control side: which generations and ports there are, and when each may close.
+//! The proxy's control state: which generations and ports exist, and when each may close.
 //!
-//! This is the state behind [`crate::Proxy`]. It is changed only under its lock, and never while waiting. After each
-//! change, [`ControlState::reconcile`] compares what is there with what is wanted and takes the next steps, so no order of calls
-//! can leave a port open that is not needed, or close one that is. It looks only at apps that were touched since: a
-//! change to one app costs the same among 10,000 apps as among ten.
+//! This is the state behind [`crate::Proxy`]. It changes only under the proxy's lock, and never across a wait. After
+//! each change, [`ControlState::reconcile`] compares the actual with the desired state and takes the next steps, so no
+//! order of calls can leave an unneeded port open or close a needed one. It visits only the apps that have changed, so
+//! updating one app costs the same with 10,000 apps as with ten.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
@@ -53,7 +53,7 @@ pub use probe_listener::ProbeListenerError;
 pub(crate) use probe_listener::{PROBE_WORKER, ProbeSocket};
 pub use status::{GenerationStatus, Phase, PortState, PortStatus, PrepareError, UnknownGeneration};
 
-/// Tells the ports of the machine apart. In their order, those that differ only by address stand together.
+/// Identifies a port on this machine. Keys that differ only by address sort next to each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct PortKey {
     pub(crate) port: u16,
@@ -67,33 +67,33 @@ impl PortKey {
     }
 }
 
-/// An effect of a change, which the caller must carry out.
+/// A side effect of a state change, which the caller must execute.
 pub(crate) enum Effect {
-    /// Workers must accept connections on the slot.
+    /// Workers must start accepting connections on the listener.
     Listen { listener: Arc<ListenerState>, sockets: Arc<PortSockets> },
-    /// Workers must start the filters of an app on the slot.
+    /// Workers must start the WebAssembly filters of an app on the listener.
     StartFilters { listener_id: u64, binding: Arc<PortBinding> },
-    /// Workers must release the slot, and then [`ControlState::remove_closed_port`] must be called.
+    /// Workers must release the listener, and then [`ControlState::remove_closed_port`] must be called.
     Close { key: PortKey, listener_id: u64 },
     /// The sessions that keep a UDP port from closing must end.
     AbortUdpSessions { listener_id: u64 },
-    /// Sessions of this generation must end.
+    /// The remaining sessions of this generation must be force-closed.
     ForceClose { generation: u64 },
 }
 
 #[derive(Default)]
 pub(crate) struct ControlState {
     apps: BTreeMap<Arc<str>, AppState>,
-    /// The ports. They are boxed, because a map that grows at its end is half empty.
+    /// The ports. They are boxed, because a `BTreeMap` filled in ascending order leaves its nodes half empty.
     ports: BTreeMap<PortKey, Box<Port>>,
     force_closes: Vec<ScheduledClose>,
-    /// Apps that may have steps to take in the next `settle`.
+    /// Apps that the next `reconcile` must visit.
     dirty: BTreeSet<Arc<str>>,
-    /// Ports that were bound for one of the touched apps, whatever became of the generation.
+    /// Ports that were bound for a dirty app, whether or not preparing its generation succeeded.
     bound: BTreeSet<PortKey>,
     /// Ports that at least one app is about to leave.
     closing: BTreeSet<PortKey>,
-    /// Numbers of ports that do not start to listen for now.
+    /// Port numbers that must not start listening yet.
     deferred: BTreeSet<u16>,
     /// Apps whose status may have changed since the last [`ControlState::take_changed`].
     changed: BTreeSet<Arc<str>>,
@@ -101,7 +101,7 @@ pub(crate) struct ControlState {
     tls: Vec<Weak<Tls>>,
     transports: Vec<Weak<UpstreamTransport>>,
     auth: Vec<Weak<Auth>>,
-    /// Weights of targets that replace those of the configurations, by app.
+    /// Per-app overrides of the configured target weights.
     weights: BTreeMap<Arc<str>, Arc<Weights>>,
     groups: Groups,
     last_id: u64,
@@ -111,7 +111,7 @@ pub(crate) struct ControlState {
     pub(crate) handed_over: HandedOffPorts,
 }
 
-/// Everything that was made from files.
+/// The TLS and authentication settings that were loaded from files, and must be reloaded when those change.
 pub(crate) struct Reloadables {
     tls: Vec<Arc<Tls>>,
     transports: Vec<Arc<UpstreamTransport>>,
@@ -124,7 +124,7 @@ impl Reloadables {
         tls.is_empty() && transports.is_empty() && auth.is_empty()
     }
 
-    /// Returns the certificates that clients get now, one of each name.
+    /// Returns the certificates that are currently served, one per name.
     pub(crate) fn certificates(&self) -> Vec<Arc<store::Entry>> {
         let mut scanned = Vec::new();
         let mut served: Vec<_> = self.tls.iter().flat_map(|tls| tls.served(&mut scanned)).collect();
@@ -135,7 +135,7 @@ impl Reloadables {
         served
     }
 
-    /// Reads changed files again. This waits for the disk.
+    /// Reloads the files that have changed. Blocks on disk I/O.
     pub(crate) fn refresh(&self) {
         self.tls.iter().for_each(|tls| tls.refresh());
         self.transports.iter().for_each(|transport| transport.refresh());
@@ -154,15 +154,16 @@ struct AppState {
     concurrency_limits: Option<Arc<ConcurrencyLimits>>,
     rate_limits: Option<Arc<RateLimiter>>,
     auth: Option<Arc<Auth>>,
-    /// The generations by number. They are boxed, because a map of one has room for eleven.
+    /// The generations by number. They are boxed, because even a `BTreeMap` with one entry allocates space for eleven.
     generations: BTreeMap<u64, Box<GenerationEntry>>,
-    /// How two serving generations share the clients; `None` if at most one serves.
+    /// The traffic split between two serving generations; `None` if at most one serves.
     shares: Option<TrafficShares>,
-    /// Whether the app's ports close without waiting for the horizon, until a generation is prepared again.
+    /// Whether the app's ports close after `EVICTED_HORIZON` rather than the full close horizon. Preparing a generation
+    /// clears it.
     is_evicted: bool,
 }
 
-/// How two generations share the clients of their app.
+/// How the clients of an app are split between two generations.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TrafficShares {
     pub(crate) newer: u64,
@@ -173,23 +174,23 @@ pub(crate) struct TrafficShares {
 
 struct GenerationEntry {
     generation: Arc<Generation>,
-    /// The pools that resolve and check targets; released when nothing can reach the generation.
+    /// The pools that resolve and health-check the targets; released when no traffic can reach the generation.
     pools: Vec<Arc<RunningPool>>,
     phase: Phase,
-    /// Whether it served until another generation took over. It keeps no port open then.
+    /// Whether the generation served until another one replaced it. It then keeps no port open.
     is_superseded: bool,
     force_close_at: Option<Instant>,
 }
 
-/// A removed generation whose sessions may live until `at`.
+/// A removed generation whose remaining sessions are force-closed at `at`.
 struct ScheduledClose {
     generation: Arc<Generation>,
     at: Instant,
 }
 
 impl AppState {
-    /// Returns what the ports of a new generation do before their protocol begins. Settings that are equal to those of
-    /// the latest generation are shared with it.
+    /// Compiles the listener filters for each port of a new generation. TLS state is shared with the latest generation
+    /// if the settings are equal.
     fn compile_listener_filters(
         &self,
         compiled: &Compiled,
@@ -208,14 +209,14 @@ impl AppState {
         ports.map(|(port, key)| ListenerFilters::compile(port, routes_by_sni, previous(key))).collect()
     }
 
-    /// Returns the names that the app's generations hold on a port, which keeps it from closing.
+    /// Returns the host names that the app's generations hold on a port. A held name keeps the port open.
     fn held_hosts(&self, key: PortKey) -> HashSet<HostClaim> {
         let holding = self.generations.values().filter(|entry| entry.holds_ports());
         let claims = holding.filter_map(|entry| claims_on_port(&entry.generation, key));
         claims.flat_map(|claims| claims.names.iter().cloned()).collect()
     }
 
-    /// Whether the app has a name on a port only until its prepared generation serves.
+    /// Whether the app will release a host name on a port once its prepared generation serves.
     fn is_releasing(&self, key: PortKey, claim: &HostClaim) -> bool {
         let newest = self.generations.values().rev().find(|entry| entry.holds_ports());
         newest.is_some_and(|newest| {
@@ -225,7 +226,7 @@ impl AppState {
         })
     }
 
-    /// Returns the names that the serving generations claim on a port.
+    /// Returns the host names that the app's serving generations claim on a port.
     fn serving_claims(&self, key: PortKey) -> ServingClaims {
         let serving = self.generations.iter().filter(|(_, entry)| entry.phase == Phase::Serving);
         let serving =
@@ -242,7 +243,7 @@ impl AppState {
         serving_claims
     }
 
-    /// Returns the rate limits. Those of the latest generation continue if the settings are equal.
+    /// Returns the app's rate limiter. That of the latest generation is reused, with its state, if the settings are equal.
     fn rate_limiter(&mut self, limits: &Limits) -> Option<Arc<RateLimiter>> {
         let config = limits.rate.as_ref()?;
         let existing = self.rate_limits.take().filter(|existing| existing.config == *config);
@@ -251,7 +252,7 @@ impl AppState {
         Some(limiter)
     }
 
-    /// Returns what a port should lead to: the generation that serves it, or the two that share it.
+    /// Returns the configuration that a port should route to: one serving generation, or a split between two.
     fn desired_config(&self, key: PortKey) -> Option<ActiveConfig> {
         let active_config = |entry: &GenerationEntry| {
             let at = port_keys(&entry.generation.config).position(|held| held == key)?;
@@ -305,13 +306,13 @@ impl GenerationEntry {
 }
 
 impl ControlState {
-    /// Whether one of the ports is being closed right now. The caller must wait for that before it prepares.
+    /// Whether the workers are releasing one of the configuration's ports. The caller must wait for that before preparing.
     pub(crate) fn is_any_port_releasing(&self, config: &AppConfig) -> bool {
         port_keys(config)
             .any(|key| self.ports.get(&key).is_some_and(|port| port.stage == PortStage::Releasing))
     }
 
-    /// Adds a generation and binds the ports that it needs. Doing it again changes nothing.
+    /// Adds a generation and binds the ports that it needs. Idempotent.
     pub(crate) fn prepare(
         &mut self,
         compiled: &Compiled,
@@ -322,7 +323,7 @@ impl ControlState {
         if existing.is_some_and(|entry| entry.generation.digest != compiled.digest) {
             let AppConfig { app, generation, .. } = config;
             return Err(PrepareError::Invalid(format!(
-                "generation {generation} of `{app}` exists and is another one"
+                "generation {generation} of `{app}` already exists with a different configuration"
             )));
         }
         let is_alive = existing.is_some_and(|entry| !entry.pools.is_empty() && entry.holds_ports());
@@ -336,8 +337,8 @@ impl ControlState {
         let app = self.apps.entry(Arc::clone(&config.app)).or_default();
         app.is_evicted = false;
         self.groups.update(&config.app, &app.membership);
-        // The generation is served until its ports close, so it is still complete. It stays, and goes on counting its
-        // sessions.
+        // A draining generation serves until its ports close, so it is still intact. Reuse it, so that it keeps
+        // counting its sessions.
         if is_leaving && let Some(entry) = app.generations.get_mut(&config.generation) {
             (entry.phase, entry.is_superseded, entry.force_close_at) = (Phase::Prepared, false, None);
             return Ok(());
@@ -389,7 +390,7 @@ impl ControlState {
         Ok(())
     }
 
-    /// Replaces weights of targets in all generations of an app, also in those that are prepared later.
+    /// Overrides target weights in all generations of an app, including those that are prepared later.
     pub(crate) fn set_weights(&mut self, app: &str, weights: &Weights, compiler: &Compiler<'_>) {
         let current = self.weights.get(app);
         if current.map_or(weights.is_empty(), |current| **current == *weights) {
@@ -423,7 +424,7 @@ impl ControlState {
         pools.into_iter().for_each(|pool| pool.set_weights(&weights, compiler));
     }
 
-    /// Gives a prepared generation every port that it names. Other generations of the app stop serving.
+    /// Makes a prepared generation serve all of its ports. Other generations of the app stop serving.
     pub(crate) fn serve(
         &mut self,
         app: &str,
@@ -433,7 +434,7 @@ impl ControlState {
         self.activate(app, &[number], None, compiler)
     }
 
-    /// Lets two prepared generations share the clients, on the ports that both name.
+    /// Splits the clients between two prepared generations, on the ports that both have.
     pub(crate) fn split_traffic(
         &mut self,
         app: &str,
@@ -455,11 +456,11 @@ impl ControlState {
             let entry = self.entry(app, number).ok_or(UnknownGeneration(number))?;
             let (compiled, phase) = (entry.generation.compiled(), entry.phase);
             self.dirty.insert(Arc::clone(&compiled.config.app));
-            // A generation whose ports were closed or whose checks were stopped needs them again.
+            // Prepare again: the generation's ports may have been closed, or its health checks stopped.
             if phase != Phase::Serving
                 && let Err(error) = self.prepare(&compiled, compiler)
             {
-                tracing::error!(app, generation = number, %error, "serve");
+                tracing::error!(app, generation = number, %error, "failed to serve the generation");
                 return Err(UnknownGeneration(number));
             }
             ports.extend(port_keys(&compiled.config));
@@ -487,7 +488,7 @@ impl ControlState {
         Ok(effects)
     }
 
-    /// The shift itself: makes a port lead to what should serve it, with one store.
+    /// Switches a port to the app's desired configuration, with one atomic store.
     fn switch_port(&mut self, app: &str, key: PortKey) -> Option<Effect> {
         let app_state = self.apps.get(app)?;
         let (active, claims) = (app_state.desired_config(key)?, app_state.serving_claims(key));
@@ -497,7 +498,7 @@ impl ControlState {
             .map(|config| config.socket.clone())
             .unwrap_or_default();
         port.set_options(&options);
-        // Over TCP the server may speak first, and the other generation of a split may be such a one.
+        // Defer accept only for HTTP: over TCP the server may speak first, and the other generation of a split may be TCP.
         if active.protocol == Protocol::Http && active.split.is_none() && port.stage != PortStage::Releasing {
             port.sockets.allow_defer_accept();
         } else {
@@ -513,8 +514,8 @@ impl ControlState {
         if self.deferred.contains(&key.port) { None } else { port.listen() }
     }
 
-    /// Replaces the ports that do not start to listen. Those that are no longer among them listen now, if an app serves
-    /// them.
+    /// Replaces the set of ports that must not start listening yet. Ports that leave the set start listening now, if an
+    /// app serves them.
     pub(crate) fn defer_listening(&mut self, ports: BTreeSet<u16>) -> Vec<Effect> {
         let before = std::mem::replace(&mut self.deferred, ports);
         let released: BTreeSet<u16> = before.difference(&self.deferred).copied().collect();
@@ -558,7 +559,7 @@ impl ControlState {
         }
     }
 
-    /// Ends the sharing when one of the two generations goes: the other one gets all clients.
+    /// Ends the traffic split when one of its two generations is drained or removed. The other one gets all clients.
     fn end_split(&mut self, app: &str, number: u64) {
         let Some(app_state) = self.apps.get_mut(app) else { return };
         let Some(TrafficShares { newer, older, .. }) = app_state.shares else { return };
@@ -573,12 +574,12 @@ impl ControlState {
             .map(|entry| port_keys(&entry.generation.config).collect())
             .unwrap_or_default();
         for port in ports {
-            // The port listens already, so there is no effect to carry out.
+            // The port is already listening, so there is no effect to execute.
             let _already_listening = self.switch_port(app, port);
         }
     }
 
-    /// Takes every step that is due at `now`. Calling it again changes nothing.
+    /// Takes every step that is due at `now`, and returns the effects to execute. Idempotent.
     pub(crate) fn reconcile(&mut self, now: Instant, horizon: Duration) -> Vec<Effect> {
         let mut effects = Vec::new();
         for (key, app) in self.due_ports() {
@@ -603,8 +604,9 @@ impl ControlState {
         effects
     }
 
-    /// Returns the UDP ports in their last stage, each with the time at which its sessions must end; `None` = when they
-    /// like. A TCP session outlives its port and is cut after that. One of UDP needs the port for as long as it lives.
+    /// Returns the UDP ports that are being released, each with the deadline of its sessions; `None` = no deadline. A
+    /// TCP session outlives its port and is force-closed later, but a UDP session needs the port for as long as it
+    /// lives.
     fn udp_session_deadlines(&self) -> impl Iterator<Item = (PortKey, Option<Instant>)> {
         let last = self.closing.iter().filter_map(|key| Some((*key, self.ports.get(key)?)));
         let last = last.filter(|(key, port)| {
@@ -621,7 +623,7 @@ impl ControlState {
         })
     }
 
-    /// Returns the UDP ports whose last sessions must end now, each once.
+    /// Marks the UDP ports whose session deadline has passed, and returns their listener ids. Each is returned only once.
     fn abort_overdue_udp_ports(&mut self, now: Instant) -> Vec<u64> {
         let due = self.udp_session_deadlines().filter(|(_, at)| at.is_some_and(|at| at <= now));
         let due: Vec<PortKey> = due.map(|(key, _)| key).collect();
@@ -634,8 +636,8 @@ impl ControlState {
         Some(port.listener.id)
     }
 
-    /// Returns the closing UDP ports that a new configuration waits for. Their sessions end, so that it need not wait
-    /// until these fall silent.
+    /// Returns the effects that end the sessions on closing UDP ports that a new configuration needs, so that it does
+    /// not have to wait until they time out.
     pub(crate) fn abort_blocking_udp_sessions(&mut self, config: &AppConfig) -> Vec<Effect> {
         let last: BTreeSet<PortKey> = self.udp_session_deadlines().map(|(key, _)| key).collect();
         let wanted = port_keys(config).filter(|key| last.contains(key));
@@ -645,7 +647,7 @@ impl ControlState {
             .collect()
     }
 
-    /// Returns the ports where a step may be due: those of touched apps, and those that an app is leaving.
+    /// Returns the ports where a step may be due: those of dirty apps, and those that an app is leaving.
     fn due_ports(&self) -> BTreeSet<(PortKey, Arc<str>)> {
         let mut due = BTreeSet::new();
         for app in &self.dirty {
@@ -660,11 +662,11 @@ impl ControlState {
             due.extend(closing.map(|(app, ..)| (*key, Arc::clone(app))));
         }
         #[cfg(test)]
-        assert_eq!(due, self.due_ports_by_full_scan(), "a port was forgotten");
+        assert_eq!(due, self.due_ports_by_full_scan(), "incremental tracking missed a port");
         due
     }
 
-    /// Returns the same as [`ControlState::due_ports`], by looking at every port.
+    /// Returns the same as [`ControlState::due_ports`], by scanning every port.
     #[cfg(test)]
     fn due_ports_by_full_scan(&self) -> BTreeSet<(PortKey, Arc<str>)> {
         let of_port = |(key, port): (&PortKey, &Port)| {
@@ -699,7 +701,7 @@ impl ControlState {
         closes.then_some(Effect::Close { key, listener_id })
     }
 
-    /// Releases everything that can no longer be reached.
+    /// Releases the generations and pools that no traffic can reach any more.
     fn release_unreachable(&mut self, now: Instant) {
         let ControlState { apps, ports, force_closes, dirty, .. } = self;
         let is_served = |generation: &Generation| {
@@ -735,8 +737,8 @@ impl ControlState {
         }
     }
 
-    /// Returns the sockets of a port that closes. `None`: the port was passed on and must be left alone, or its clients
-    /// would be turned away from the other process, too.
+    /// Returns the sockets of a closing port. `None` if the port was handed to a new process in a hot restart: the
+    /// sockets must then be left alone, or that process would reject clients too.
     pub(crate) fn own_sockets(&self, key: PortKey) -> Option<Arc<PortSockets>> {
         let port = self.ports.get(&key).filter(|_| !self.handed_over.contains(&key))?;
         Some(Arc::clone(&port.sockets))
@@ -767,7 +769,7 @@ impl ControlState {
             .collect()
     }
 
-    /// Returns when [`ControlState::reconcile`] has something to do next, if nothing else happens before.
+    /// Returns the next time at which [`ControlState::reconcile`] has work to do, unless the state changes first.
     pub(crate) fn next_due(&self) -> Option<Instant> {
         let ports = self.closing.iter().filter_map(|key| self.ports.get(key));
         let open = ports.filter(|port| port.stage != PortStage::Releasing);
@@ -828,7 +830,7 @@ impl ControlState {
         }
     }
 
-    /// Returns everything whose files may have changed.
+    /// Returns all settings that were loaded from files and may need a reload.
     pub(crate) fn reloadables(&mut self) -> Reloadables {
         Reloadables {
             tls: upgrade_and_prune(&mut self.tls),
@@ -882,10 +884,10 @@ impl ControlState {
             if key.transport == TransportProtocol::Udp
                 && active.is_some_and(|own| own.protocol != wanted.protocol)
             {
-                // Whoever receives there is one or the other.
+                // A UDP socket serves either QUIC or plain datagrams, not both.
                 return Err(PrepareError::Invalid(format!(
-                    "UDP port {} is open, for HTTP/3 or for datagrams as they are: give it up first, and take it again \
-                     once it is closed",
+                    "UDP port {} cannot switch between HTTP/3 and plain UDP while it is open: remove it first, and add it \
+                     again once it is closed",
                     key.port
                 )));
             }
@@ -913,7 +915,7 @@ impl ControlState {
         Ok(())
     }
 
-    /// Binds the ports that are not there yet: all of them or none.
+    /// Binds the ports that are not bound yet: all of them or none.
     fn bind(&mut self, compiled: &Compiled, workers: usize) -> Result<(), PrepareError> {
         let Compiled { config, claims, .. } = compiled;
         self.bound.extend(port_keys(config));
@@ -939,7 +941,7 @@ impl ControlState {
         Ok(())
     }
 
-    /// Returns the sockets for a new port: inherited ones, or else bound ones.
+    /// Returns the sockets for a new port: inherited ones if there are any, otherwise newly bound ones.
     pub(crate) fn open_sockets(&mut self, key: PortKey, workers: usize) -> Result<PortSockets, PrepareError> {
         if let Some(sockets) = self.source.take(key) {
             return Ok(sockets);
@@ -976,7 +978,8 @@ impl ControlState {
         held.map(|(key, port)| (*key, Arc::clone(&port.sockets))).collect()
     }
 
-    /// Returns the client policies of all serving ports. While two generations share an app, the older one counts.
+    /// Returns the client certificate policies of all serving ports. During a traffic split, the older generation's is
+    /// used.
     pub(crate) fn client_policies(&self) -> ClientPolicies {
         let mut policies = BTreeMap::new();
         for (name, app) in &self.apps {
@@ -997,7 +1000,7 @@ impl ControlState {
         ports.filter(|(at, _)| *at == address).map(|(_, tls)| Arc::clone(tls)).collect()
     }
 
-    /// Returns the way of datagrams between the workers; `None` where there is no HTTP/3.
+    /// Returns the QUIC datagram router of a port; `None` if the port does not serve HTTP/3.
     pub(crate) fn datagram_router(&self, key: PortKey) -> Option<Arc<DatagramRouter>> {
         self.ports.get(&key)?.listener.datagram_router.get().cloned()
     }
@@ -1006,7 +1009,7 @@ impl ControlState {
         self.apps.get(app)?.generations.get(&number).map(Box::as_ref)
     }
 
-    /// Returns an entry for changing it, and marks its app as touched.
+    /// Returns a generation's entry for modification, and marks its app as dirty.
     fn entry_mut(&mut self, app: &str, number: u64) -> Option<&mut GenerationEntry> {
         let (name, _) = self.apps.get_key_value(app)?;
         self.dirty.insert(Arc::clone(name));
@@ -1030,7 +1033,7 @@ fn update_closing_set(closing: &mut BTreeSet<PortKey>, key: PortKey, port: &Port
     }
 }
 
-/// Returns the items that are still in use, each once.
+/// Returns the items that are still in use, each once, and removes dead and duplicate references from `list`.
 fn upgrade_and_prune<T>(list: &mut Vec<Weak<T>>) -> Vec<Arc<T>> {
     let mut all: Vec<Arc<T>> = list.iter().filter_map(Weak::upgrade).collect();
     all.sort_by_key(Arc::as_ptr);

@@ -1,5 +1,5 @@
-//! The files that configurations name (certificates, CAs, password files, key sets): how to provide them from memory, and
-//! how to validate one before it replaces a file that is in use.
+//! The files that configurations refer to (certificates, CAs, password files, JWKS): providing them from memory, and
+//! validating a file before it replaces one that is in use.
 
 use std::{
     collections::BTreeMap,
@@ -27,13 +27,13 @@ pub(crate) use value::SecretValue;
 
 /// The in-memory directories of this process, by path. Like the file system, they are shared by all its proxies.
 static DIRECTORIES: RwLock<BTreeMap<PathBuf, Directory>> = RwLock::new(BTreeMap::new());
-/// Source of versions. None is used twice, so a file that is removed and written again counts as changed.
+/// Version counter. No version is used twice, so a file that is removed and written again counts as changed.
 static VERSIONS: AtomicU64 = AtomicU64::new(0);
 
 /// A flat directory that exists only in the memory of this process, for keys that must not be written to a disk.
 ///
-/// Configurations name its files by path like any others, and the proxy reloads them when they change. The directory
-/// hides a real one of the same path. Dropping the value removes it.
+/// Configurations refer to its files by path like any others, and the proxy reloads them when they change. The
+/// directory shadows a real one of the same path. Dropping the value removes it.
 #[derive(Debug)]
 pub struct MemoryDirectory {
     path: PathBuf,
@@ -107,7 +107,7 @@ impl Drop for MemoryDirectory {
     }
 }
 
-/// Reads a file that a configuration names from the disk.
+/// Reads a file that a configuration refers to from disk.
 ///
 /// # Errors
 ///

@@ -1,8 +1,8 @@
-//! Properties that must hold for the parsers whatever a stranger sends. They are the fuzz targets that
-//! `chaos-tests/fuzz` runs for minutes, and the tests here run them over its corpus. Not compiled otherwise.
+//! Fuzz targets: properties that the parsers must satisfy for any untrusted input. `chaos-tests/fuzz` runs them for
+//! minutes, and the tests here replay its corpus. Compiled only for tests and fuzzing.
 //!
-//! Each target takes any bytes, and panics if something is wrong. Where possible, it compares the result with a second
-//! parser that shares no code with the first. The targets for HTTP/2 and HTTP/3 are beside the private code that they test.
+//! Each target takes arbitrary bytes, and panics if a property is violated. Where possible, it compares the result with
+//! an independent reference parser. The targets for HTTP/2 and HTTP/3 are next to the private code that they test.
 
 pub(crate) mod body;
 mod flood;
@@ -24,7 +24,7 @@ pub use crate::http::{
     h3::fuzz::{h3_frames, qpack},
 };
 
-/// Choices that are made from the bytes of an input; zeroes once there are no more.
+/// Derives choices from the bytes of a fuzz input. Yields zeroes once the input is exhausted.
 pub(crate) struct Choices<'a>(pub(crate) &'a [u8]);
 
 impl<'a> Choices<'a> {
@@ -54,7 +54,7 @@ impl<'a> Choices<'a> {
         bytes
     }
 
-    /// Returns some of the bytes as text, as far as they are valid.
+    /// Consumes up to 47 bytes as text; empty if they are not valid UTF-8.
     fn text(&mut self) -> &'a str {
         let length = self.below(48);
         std::str::from_utf8(self.bytes(length)).unwrap_or_default()

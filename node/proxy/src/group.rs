@@ -19,7 +19,7 @@ const LOCAL: [IpNet; 5] = [
     IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(169, 254, 0, 0), 16)),
     IpNet::V6(Ipv6Net::new_assert(Ipv6Addr::LOCALHOST, 128)),
     IpNet::V6(Ipv6Net::new_assert(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0), 10)),
-    // The IPv6 addresses of the instance services of AWS.
+    // The IPv6 range of the AWS instance services.
     IpNet::V6(Ipv6Net::new_assert(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0), 32)),
 ];
 
@@ -27,9 +27,9 @@ const LOCAL: [IpNet; 5] = [
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupConfig {
     pub apps: BTreeSet<Arc<str>>,
-    /// Where targets, authorization services and key servers may be, whatever their names resolve to.
+    /// The networks that targets, authorization services and JWKS servers must be in, checked after DNS resolution.
     pub networks: Networks,
-    /// Most open client connections of all the apps together; 0 = no limit.
+    /// Maximum number of open client connections across all apps of the group; 0 = no limit.
     pub max_connections: usize,
 }
 
@@ -45,7 +45,7 @@ impl Networks {
         self.0.iter().any(|net| net.contains(&ip) && local.is_none_or(|range| range.contains(net)))
     }
 
-    /// The address that a connection to `ip` reaches: the kernel takes an unspecified address for loopback.
+    /// The address that a connection to `ip` reaches: the kernel treats an unspecified address as loopback.
     pub fn destination(ip: IpAddr) -> IpAddr {
         match ip.to_canonical() {
             IpAddr::V4(Ipv4Addr::UNSPECIFIED) => Ipv4Addr::LOCALHOST.into(),
@@ -61,11 +61,11 @@ struct Group {
     connections: Arc<ConnectionLimit>,
 }
 
-/// The group that one app is in now, if any. All generations of the app share it.
+/// The group that an app currently belongs to, if any. Shared by all generations of the app.
 #[derive(Default)]
 pub(crate) struct Membership(ArcSwapOption<Group>);
 
-/// The group's budget of connections is used up.
+/// The group has reached its connection limit.
 pub(crate) struct GroupFull;
 
 impl Membership {
@@ -73,7 +73,7 @@ impl Membership {
         self.0.load().as_ref().is_none_or(|group| group.networks.allows(ip))
     }
 
-    /// Counts a client connection; `None` if the app is in no group.
+    /// Acquires a permit for a client connection; `None` if the app is in no group.
     pub(crate) fn admit(&self) -> Result<Option<Permit>, GroupFull> {
         let group = self.0.load();
         group
@@ -87,7 +87,7 @@ impl Membership {
 #[derive(Default)]
 pub(crate) struct Groups {
     by_app: BTreeMap<Arc<str>, Arc<Group>>,
-    /// The counts of connections by group, which outlast changes of its limits.
+    /// Connection counters by group name. They are preserved when a group's limits change.
     connections: BTreeMap<String, Arc<ConnectionLimit>>,
 }
 
@@ -102,7 +102,7 @@ impl Groups {
         }
     }
 
-    /// Brings the membership of an app up to date. Returns whether its networks have changed.
+    /// Updates the group membership of an app. Returns whether its allowed networks have changed.
     pub(crate) fn update(&self, app: &str, membership: &Membership) -> bool {
         let group = self.by_app.get(app);
         let previous = membership.0.swap(group.cloned());

@@ -1,16 +1,16 @@
-//! Passes the listening sockets to another process, so that no connecting client notices: the sockets are handed over
-//! and never closed.
+//! Hot restart: hands the listening sockets to a new process. They are never closed, so connecting clients are not
+//! affected.
 //!
-//! The successor prepares its generations without sockets ([`Proxy::await_sockets`]). When all of them are ready, it
-//! gets the sockets of the old process ([`Proxy::hand_off_sockets`], [`Proxy::inherit`]) and serves; for a moment both accept.
-//! Then the old process shuts down as always ([`Proxy::shutdown`]), but turns no client away, because connections that
-//! wait in a backlog belong to the successor as well.
+//! The new process prepares its generations without sockets ([`Proxy::await_sockets`]). When all of them are ready, it
+//! receives the sockets of the old process ([`Proxy::hand_off_sockets`], [`Proxy::inherit`]) and serves; for a moment
+//! both accept. The old process then shuts down as usual ([`Proxy::shutdown`]), but does not drop new handshakes,
+//! because the accept queues are shared with the new process.
 //!
-//! All datagrams of a UDP port arrive at its listening socket, so the successor gets them from then on, those of
-//! sessions that have begun before as well. The old process passes on what its targets still answer.
+//! All datagrams of a UDP port arrive at its listening socket, so the new process receives them from then on, including
+//! those of existing sessions. The old process still forwards the remaining responses of its targets.
 //!
-//! The old process gets no more configuration. So that a revocation still ends its connections, it enforces the client
-//! policies of the successor ([`Proxy::client_policies`], [`Proxy::enforce_client_policy`]).
+//! The old process receives no more configuration. So that a certificate revocation still closes its connections, it
+//! enforces the client policies of the new process ([`Proxy::client_policies`], [`Proxy::enforce_client_policy`]).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,7 +29,7 @@ use crate::{
     socket::PortSockets,
 };
 
-/// The sockets of one port, TCP or UDP. There is one for each worker of the proxy that passes them on.
+/// The sockets of one TCP or UDP port, handed over in a hot restart. There is one for each worker of the old process.
 #[derive(Debug)]
 pub struct InheritedPort {
     pub address: IpAddr,
@@ -40,11 +40,11 @@ pub struct InheritedPort {
 /// The policies for client certificates, by app and listening address.
 pub type ClientPolicies = BTreeMap<(Arc<str>, SocketAddr), Arc<ClientPolicy>>;
 
-/// Origin of the sockets for a port that is needed for the first time.
+/// Where a newly needed port gets its sockets from.
 #[derive(Default)]
 pub(crate) enum SocketSource {
     #[default]
-    /// The port is bound.
+    /// Bind new sockets.
     Bind,
     /// The port gets its sockets later, from the old process.
     Await,
@@ -52,7 +52,7 @@ pub(crate) enum SocketSource {
     Inherit(BTreeMap<PortKey, PortSockets>),
 }
 
-/// Ports whose sockets another process has as well.
+/// Ports whose sockets were handed off to another process.
 pub(crate) type HandedOffPorts = BTreeSet<PortKey>;
 
 impl SocketSource {
@@ -67,7 +67,7 @@ impl SocketSource {
 }
 
 impl Proxy {
-    /// Lets generations be prepared without sockets from now on, until [`Proxy::inherit`].
+    /// Prepares generations without binding sockets from now on, until [`Proxy::inherit`] is called.
     pub fn await_sockets(&self) {
         self.state().source = SocketSource::Await;
     }
@@ -82,19 +82,19 @@ impl Proxy {
         Ok(ports)
     }
 
-    /// Takes back what [`Proxy::hand_off_sockets`] has shared, because the other process is gone: the ports belong to this
-    /// process alone again.
+    /// Reverts [`Proxy::hand_off_sockets`] after the new process has exited: this process is the only owner of the
+    /// ports again.
     pub fn cancel_handoff(&self) {
         self.state().cancel_handoff();
     }
 
-    /// Gives these sockets to the ports that wait for some. Waiting ports without a socket among these are bound now.
+    /// Assigns these sockets to the ports that wait for them. Waiting ports that are not in the list are bound now.
     pub fn inherit(&self, ports: Vec<InheritedPort>) -> Result<(), PrepareError> {
         let workers = self.workers();
         self.state().inherit(ports, workers)
     }
 
-    /// Closes all inherited sockets that no generation has asked for.
+    /// Closes all inherited sockets that no generation uses.
     pub fn close_unused_inherited_sockets(&self) {
         self.state().source = SocketSource::Bind;
     }
@@ -104,12 +104,12 @@ impl Proxy {
         self.state().client_policies()
     }
 
-    /// Replaces the client policy of an app on a port, and closes the connections that it does not admit. The TLS files
-    /// of the port are not read again from then on. Does nothing if the app does not terminate TLS there.
+    /// Replaces the client policy of an app on a port, and closes the connections that it does not admit. The port's
+    /// TLS files are no longer reloaded afterwards. Does nothing if the app does not terminate TLS there.
     ///
     /// # Errors
     ///
-    /// Says why the policy cannot be loaded; the one before stays.
+    /// Fails if the policy cannot be loaded; the previous one stays in effect.
     pub fn enforce_client_policy(
         &self,
         app: &str,
@@ -121,7 +121,8 @@ impl Proxy {
     }
 }
 
-/// The line to the next process for the datagrams of a port with HTTP/3.
+/// The channel over which the new process forwards the QUIC datagrams of an HTTP/3 port to this one, with the port's
+/// datagram router.
 type QuicChannel = (Arc<DatagramRouter>, Socket);
 
 impl ControlState {

@@ -1,8 +1,8 @@
-//! HTTP: how a client connection in HTTP/1.1 begins and ends.
+//! HTTP proxying, and the setup and shutdown of HTTP/1.1 client connections.
 //!
-//! One task does everything for a connection. `connection` reads its requests, `forward` sends them to an endpoint
-//! and answers them, and an idle connection holds no buffer. The generation is chosen for each request, so old
-//! connections see new routes without being closed.
+//! Each connection runs on a single task. `connection` reads its requests, and `forward` sends them upstream and relays
+//! the responses. An idle connection holds no buffer. The generation is selected per request, so existing connections
+//! pick up new routes without being closed.
 
 use std::{future::poll_fn, net::SocketAddr, os::fd::AsFd, pin::Pin, rc::Rc, task::Poll};
 
@@ -22,7 +22,7 @@ use crate::{
     worker::Worker,
 };
 
-// The connection of a client.
+// Client connections.
 pub(crate) mod connection;
 pub(crate) mod deadline;
 pub(crate) mod disconnect;
@@ -33,7 +33,7 @@ mod linger;
 mod multiplexed;
 pub(crate) mod parking;
 
-// Messages, read and written.
+// Message parsing and serialization.
 pub(crate) mod body;
 pub(crate) mod date;
 pub(crate) mod head;
@@ -44,7 +44,7 @@ mod prefix_int;
 mod raw_target;
 pub(crate) mod read_buf;
 
-// The way of a request through its app.
+// The request pipeline.
 pub(crate) mod auth;
 pub(crate) mod filter;
 pub(crate) mod forward;
@@ -53,7 +53,7 @@ mod pending_queue;
 pub(crate) mod rewrite;
 pub mod route;
 
-// The question to an endpoint.
+// Upstream requests.
 pub(crate) mod connection_auth;
 mod hedge;
 pub(crate) mod mirror;
@@ -61,7 +61,7 @@ mod subrequest;
 pub(crate) mod upstream;
 pub(crate) mod upstream_conn;
 
-// The answer.
+// Responses.
 mod body_copy;
 mod compress;
 pub(crate) mod direct_response;
@@ -77,7 +77,7 @@ use connection::{CloseAction, Connection, Downstream, Tunnel};
 use forward::RequestBuffers;
 use headers::ClientInfo;
 
-/// Serves one accepted connection to its end.
+/// Serves an accepted connection until it closes.
 pub(crate) fn serve<C: Downstream>(
     worker: Rc<Worker>,
     listener: ListenerRef,
@@ -86,7 +86,7 @@ pub(crate) fn serve<C: Downstream>(
     client_info: ClientInfo,
     guard: AdmittedConnection,
 ) -> impl Future<Output = ()> {
-    // The generation is not kept here: each request chooses its own.
+    // The connection does not hold on to the generation: each request selects its own.
     let connection = Connection::new(stream, worker, listener, &worker_config, client_info);
     if let Some(client) = &connection.listener.tls {
         client.set_abort_timer(&connection.deadline.timer);
@@ -94,8 +94,8 @@ pub(crate) fn serve<C: Downstream>(
     run_connection(connection, None, guard)
 }
 
-/// Serves one connection on a port that several apps share. The host of the first request decides which app the
-/// connection belongs to; until then `serving` is a generation of any one of these apps.
+/// Serves a connection on a port that several apps share. The host of the first request decides which app the
+/// connection belongs to; until then `worker_config` is that of any one of these apps.
 pub(crate) async fn serve_shared(
     worker: Rc<Worker>,
     listener: ListenerRef,
@@ -114,7 +114,7 @@ pub(crate) async fn serve_shared(
     };
     let worker_config = match (&first, &close) {
         (Some(bufs), _) => connection.select_app(&bufs.request),
-        // Each HTTP/2 request chooses its own app, but the connection itself has to be counted for one.
+        // Each HTTP/2 request selects its own app, but the connection itself must be accounted to one app.
         (None, Some(CloseAction::Http2)) => {
             Ok(connection.listener.binding.choose(&worker, connection.client_info.split_key()))
         }
@@ -145,7 +145,7 @@ pub(crate) async fn serve_shared(
     }
 }
 
-#[expect(clippy::manual_async_fn, reason = "that has room for its arguments twice")]
+#[expect(clippy::manual_async_fn, reason = "an async fn stores its arguments twice")]
 fn run_connection<C: Downstream>(
     mut connection: Connection<C>,
     first: Option<Box<RequestBuffers>>,
@@ -162,7 +162,7 @@ fn run_connection<C: Downstream>(
     }
 }
 
-/// Goes on in HTTP/2, because the client began with the HTTP/2 preface.
+/// Serves the connection as HTTP/2, after the client has sent the HTTP/2 preface.
 async fn serve_http2<C: Downstream>(connection: Connection<C>) -> CloseReason {
     let Connection { io, read_buf, worker, listener, deadline, client_info, .. } = connection;
     let buffered = read_buf.into_bytes(&worker.buffers);
@@ -172,7 +172,7 @@ async fn serve_http2<C: Downstream>(connection: Connection<C>) -> CloseReason {
     }
 }
 
-/// Answers a connection that is over a limit with a 503. Best effort: the connection is closed right after.
+/// Sends a 503 on a connection that exceeds a limit. Best effort: the connection is closed immediately afterwards.
 pub(crate) fn reject_over_limit(stream: &impl AsFd) {
     let _ignored = SockRef::from(stream).send_with_flags(OVER_LIMIT, libc::MSG_NOSIGNAL);
 }
@@ -184,7 +184,7 @@ const OVER_LIMIT: &[u8] =
     b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/plain\r\nContent-Length: 21\r\n\
     Retry-After: 1\r\nConnection: close\r\n\r\ntoo many connections\n";
 
-/// Closes a connection that has not become a tunnel or HTTP/2, in the way that `close` asks for.
+/// Closes a connection that has not switched to a tunnel or to HTTP/2, as specified by `close`.
 async fn close_connection<C: Downstream>(connection: &mut Connection<C>, close: CloseAction) -> CloseReason {
     match close {
         CloseAction::Immediate | CloseAction::Tunnel(_) | CloseAction::Http2 | CloseAction::Park => {
@@ -202,7 +202,7 @@ async fn close_connection<C: Downstream>(connection: &mut Connection<C>, close: 
         }
         CloseAction::Linger => lingering_close(connection).await,
         CloseAction::Respond(response) => {
-            // These are a few bytes into an empty send buffer; a client that is gone does not want them.
+            // A few bytes always fit into the empty send buffer, and an error means that the client has disconnected.
             let write = poll_fn(|cx| Poll::Ready(Pin::new(&mut connection.io).poll_write(cx, &response)));
             let _ignored = write.await;
             lingering_close(connection).await
@@ -220,14 +220,14 @@ async fn close_connection<C: Downstream>(connection: &mut Connection<C>, close: 
     }
 }
 
-/// Closes a connection so that the last response can arrive although the client may still send.
+/// Performs a lingering close, so that the last response is delivered even if the client is still sending.
 async fn lingering_close<C: Downstream>(connection: &mut Connection<C>) -> CloseReason {
     let Connection { io, read_buf, worker, deadline, .. } = connection;
     linger::close(io, read_buf, worker, &deadline.timer).await;
     CloseReason::Done
 }
 
-/// Carries bytes both ways after the protocol was switched, until one side ends.
+/// Copies bytes in both directions after a protocol switch, until one side closes.
 async fn run_tunnel<C: Downstream>(connection: Connection<C>, tunnel: Box<Tunnel>) -> CloseReason {
     let Tunnel {
         upstream,

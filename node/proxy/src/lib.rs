@@ -1,18 +1,18 @@
-//! The data plane of Flotilla: an L4 and L7 proxy whose applications change while they run.
+//! The data plane of Flotilla: an L4 and L7 proxy whose applications can be reconfigured at run time.
 //!
-//! The crate is a library on its own. An [`AppConfig`] is one *generation* of an application: ports, routes and pools
-//! of targets. [`Proxy::prepare`] binds its ports and starts to resolve and check its targets; [`Proxy::serve`] gives
-//! it every new session and request of its ports in one atomic step. This closes no connection: sessions live on with
-//! the generation they began with, keep-alive connections take their next request to the new one, and a rollback is
-//! another `serve`.
+//! The crate can be used as a standalone library. An [`AppConfig`] is one *generation* of an application: ports, routes
+//! and pools of targets. [`Proxy::prepare`] binds its ports and starts to resolve and health-check its targets;
+//! [`Proxy::serve`] switches all new sessions and requests on its ports to it in one atomic step. This closes no
+//! connections: existing sessions stay on the generation that they started with, keep-alive connections use the new one
+//! for their next request, and a rollback is another `serve`.
 //!
-//! The proxy knows nothing of clusters, and waits for nothing but clients and targets.
+//! The proxy does not depend on a cluster, and waits only for clients and targets.
 
 #[cfg(test)]
 #[macro_use(test)]
 extern crate flotilla_panics as tokio;
 
-// Parts that a connection passes through, in that order.
+// Modules that a connection passes through, in that order.
 mod accept;
 mod generation;
 pub mod http;
@@ -22,7 +22,7 @@ mod tls;
 mod udp;
 pub mod upstream;
 
-// Parts that those above are built on.
+// Modules that those above are built on.
 mod acme_challenge;
 mod byte_set;
 pub mod certificate;
@@ -36,7 +36,7 @@ mod secret;
 mod socket;
 mod worker;
 
-// Parts that control the others.
+// Modules that control the others.
 mod control;
 mod hot_restart;
 mod proxy;

@@ -1,11 +1,11 @@
 //! Access logs: a record of each HTTP request, and one of each TCP session when it ends.
 //!
-//! A worker puts records into a [`Batch`] of its own, and hands the batch on when it is full or when the clock ticks.
-//! That is a push into a vector for a request, and never a wait: batches for which there is no room are dropped, and
-//! counted. A thread of its own turns records into lines and sends them to where the app wants them, see `writer`.
-//! It also keeps the last batches for whoever wants to read them, see [`Watch`].
+//! Each worker collects records in its own [`Batch`], and submits the batch when it is full or on a clock tick. A
+//! request costs one push to a vector and never blocks: if the queue is full, the batch is dropped and counted. A
+//! dedicated thread formats the records and sends them to the app's log sink, see `writer`. It also retains the most
+//! recent batches for readers, see [`Watch`].
 //!
-//! Nothing is recorded for an app that has no log and that nobody watches.
+//! Nothing is recorded for an app that has neither an access log nor a reader.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -34,34 +34,34 @@ pub use record::{Batch, Kind, Reason, Record};
 pub(crate) use record::{LogSource, TextField};
 pub use trace::{Attempt, SpanId, Trace, Traces};
 
-/// How many batches of each worker may wait for the writer.
+/// Capacity of the writer's queue, in batches per worker.
 const QUEUED_BATCHES_MAX: usize = 64;
-/// Largest size of the last batches that are kept, in bytes: about 20,000 records.
+/// Maximum total size of the retained recent batches, in bytes: about 20,000 records.
 const HISTORY_BYTES_MAX: usize = 8 << 20;
-/// How many batches a reader may be behind before it loses the oldest.
+/// How many batches a reader may lag behind before it loses the oldest.
 const READER_LAG_MAX: usize = 256;
 
-/// What the writer is told.
+/// A message to the writer thread.
 pub(crate) enum WriterMessage {
     Batch(Batch),
-    /// Write everything that came before, and then answer.
+    /// Write all earlier batches, and then acknowledge.
     Flush(oneshot::Sender<()>),
 }
 
-/// What workers, the writer and readers share.
+/// The access log state shared by workers, the writer thread and readers.
 pub(crate) struct AccessLog {
     writer: mpsc::Sender<WriterMessage>,
-    /// Whether `watched` names any app, so that a request looks at one flag if it does not.
+    /// Whether `watched` is non-empty, so that a request checks only one flag if there are no readers.
     is_watched: AtomicBool,
     /// How many readers each app has. The empty name stands for all apps.
     watched: ArcSwap<BTreeMap<Box<str>, usize>>,
     history: Mutex<History>,
-    /// Whether somebody takes traces.
+    /// Whether there is a trace consumer.
     is_traced: AtomicBool,
     trace_sender: Mutex<Option<mpsc::Sender<Arc<Batch>>>>,
 }
 
-/// The last batches, and those who wait for the next ones.
+/// The most recent batches, and the channel that broadcasts new ones to readers.
 struct History {
     batches: VecDeque<Arc<Batch>>,
     bytes: usize,
@@ -69,7 +69,7 @@ struct History {
 }
 
 impl AccessLog {
-    /// Returns the log, and what its writer reads.
+    /// Returns the log, and the receiving end of the writer's queue.
     pub(crate) fn new(workers: usize) -> (AccessLog, mpsc::Receiver<WriterMessage>) {
         let (writer, inbox) = mpsc::channel(workers * QUEUED_BATCHES_MAX);
         let history =
@@ -80,17 +80,17 @@ impl AccessLog {
         (AccessLog { writer, is_watched, watched, history, is_traced, trace_sender }, inbox)
     }
 
-    /// Tells readers something about an app that is neither a request nor a session.
+    /// Publishes a note about an app to readers: an event that is neither a request nor a session.
     pub(crate) fn add_note(&self, app: &Arc<str>, text: &str) {
-        // It is in the node's own log as well.
+        // The note may be dropped, because it is also in the node's own log.
         let _queue_full = self.writer.try_send(WriterMessage::Batch(Batch::note(app, text)));
     }
 
-    /// Waits until everything that was recorded is written, as far as its receivers take it.
+    /// Waits until all submitted records are written, as far as their sinks accept them.
     pub(crate) async fn flush(&self) {
         let (done, flushed) = oneshot::channel();
         if self.writer.send(WriterMessage::Flush(done)).await.is_ok() {
-            // The writer may have ended before.
+            // The writer may have exited already.
             let _closed = flushed.await;
         }
     }
@@ -102,7 +102,7 @@ impl AccessLog {
         }
     }
 
-    /// Adds a reader of an app, or takes one away.
+    /// Registers a reader of an app if `is_new`, and otherwise unregisters one.
     fn update_readers(&self, app: &str, is_new: bool) {
         let history = self.lock_history();
         let mut watched = BTreeMap::clone(&self.watched.load());
@@ -123,11 +123,11 @@ impl AccessLog {
         {
             history.bytes -= oldest.size();
         }
-        // An error says that there is no reader.
+        // An error only means that there is no reader.
         let _no_readers = history.live.send(batch);
     }
 
-    /// Hands a batch that has traces to whoever takes them. There is no waiting: who is slow loses some.
+    /// Passes a batch with traces to the trace consumer. Never blocks: a slow consumer loses batches.
     fn export_traces(&self, batch: &Arc<Batch>) {
         let traces = batch.traces().count() as u64;
         let send = |trace_sender: &mpsc::Sender<Arc<Batch>>| trace_sender.try_send(Arc::clone(batch)).is_ok();
@@ -145,19 +145,19 @@ impl AccessLog {
     }
 }
 
-/// A reader of the records of one app or of all: first of those that are kept, then of new ones. While there is one,
-/// apps without a log are recorded as well.
+/// A reader of the access log records of one app or of all apps: first the retained ones, then new ones. While it
+/// exists, those apps are recorded even if they have no access log.
 pub struct Watch {
     log: Arc<AccessLog>,
     app: Box<str>,
     backlog: VecDeque<Arc<Batch>>,
     live: broadcast::Receiver<Arc<Batch>>,
-    /// Number of the next record, if none is lost.
+    /// Sequence number of the next record, if none is lost.
     next_sequence: u64,
 }
 
 impl Watch {
-    /// `app`: the name of the app, or empty for all apps.
+    /// Creates a reader for `app`, or for all apps if `app` is empty.
     pub(crate) fn new(log: &Arc<AccessLog>, app: &str) -> Watch {
         log.update_readers(app, true);
         let history = log.lock_history();
@@ -167,20 +167,20 @@ impl Watch {
         Watch { log: Arc::clone(log), app: app.into(), backlog: batches, live, next_sequence }
     }
 
-    /// Whether everything that was kept when this reader began has been returned.
+    /// Whether all batches that were retained when this reader was created have been returned.
     pub fn is_live(&self) -> bool {
         self.backlog.is_empty()
     }
 
-    /// Returns the next batch, which may hold records of other apps, and how many records were lost before it: because
-    /// this reader is slow, or because the proxy had more to do. `None`: the proxy has ended. Cancel-safe.
+    /// Returns the next batch, which may hold records of other apps, and the number of records lost before it because
+    /// this reader was slow or the proxy was overloaded. Returns `None` once the proxy has shut down. Cancel-safe.
     pub async fn next(&mut self) -> Option<(u64, Arc<Batch>)> {
         let batch = match self.backlog.pop_front() {
             Some(batch) => batch,
             None => loop {
                 match self.live.recv().await {
                     Ok(batch) => break batch,
-                    // The numbers of the records tell how many.
+                    // The gap in the sequence numbers shows how many records were lost.
                     Err(broadcast::error::RecvError::Lagged(_)) => {}
                     Err(broadcast::error::RecvError::Closed) => return None,
                 }

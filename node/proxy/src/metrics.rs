@@ -1,7 +1,8 @@
-//! The metrics of the proxy, and the cells in which the workers count. [`families`] says what each of them means.
+//! The proxy's metrics, and their per-worker accumulators. [`families`] describes each metric.
 //!
-//! A worker counts in plain cells of its own and adds them to the shared handles once per round of upkeep, so the hot
-//! path touches neither an atomic nor a name. No label has a value that a client can choose.
+//! A worker counts in its own non-atomic cells and periodically flushes them to the shared handles, so the hot path
+//! needs neither an atomic operation nor a name lookup. The free functions update the recorder directly, and are meant
+//! for control tasks and rare events. No label has a value that a client can choose.
 
 use std::{
     cell::{Cell, RefCell},
@@ -21,7 +22,7 @@ use crate::{
 
 pub mod families;
 
-/// Whether anything is counted. It is switched off only to measure the cost of counting (feature `without-metrics`).
+/// Whether metrics are collected. They are disabled only to measure their cost (feature `without-metrics`).
 const ENABLED: bool = cfg!(not(feature = "without-metrics"));
 
 /// Upper bounds of the latency buckets, in seconds. A worker keeps one cell per bucket.
@@ -33,12 +34,12 @@ pub fn describe() {
     families::FAMILIES.iter().flat_map(|(_, families)| *families).for_each(Family::describe);
 }
 
-/// A group of cells that can add its counts to the shared handles.
+/// A group of per-worker metrics that can be flushed to the shared handles.
 pub(crate) trait Flush {
     fn flush(&self);
 }
 
-/// All cells of a worker that are in use.
+/// All live metric groups of one worker.
 #[derive(Default)]
 pub(crate) struct Registry(SweepList<Weak<dyn Flush>>);
 
@@ -50,18 +51,18 @@ impl Registry {
         group
     }
 
-    /// Adds everything that was counted since the last time to the shared handles.
+    /// Flushes all groups to the shared handles, yielding to other tasks in between.
     pub(crate) async fn flush(&self) {
         self.0.sweep(flush).await;
     }
 
-    /// Adds all counts to the shared handles at once, without giving other tasks their turn.
+    /// Flushes all groups to the shared handles without yielding.
     pub(crate) fn flush_now(&self) {
         self.0.sweep_now(flush);
     }
 }
 
-/// Adds the counts of one group of cells. Returns false if it is not in use any more.
+/// Flushes one metric group. Returns false if it has been dropped.
 fn flush(group: &Weak<dyn Flush>) -> bool {
     group.upgrade().inspect(|group| group.flush()).is_some()
 }
@@ -87,7 +88,7 @@ impl LocalCounter {
         }
     }
 
-    /// Makes a counter that no recorder sees.
+    /// Creates a counter that is not connected to a recorder.
     #[cfg(any(test, fuzzing))]
     pub(crate) fn noop() -> LocalCounter {
         LocalCounter::new(Counter::noop())
@@ -152,8 +153,8 @@ impl Drop for LocalGauge {
     }
 }
 
-/// One worker's part of a histogram: count and sum per bucket. They are recorded as that many times their mean, which
-/// keeps both the buckets and the total exact.
+/// One worker's part of a histogram: a count and a sum per bucket. A flush records each bucket's mean `count` times,
+/// which keeps both the buckets and the total exact.
 pub(crate) struct LocalHistogram {
     buckets: [Cell<(u32, f64)>; LATENCY_BUCKETS.len() + 1],
     handle: Histogram,
@@ -216,7 +217,7 @@ cells! {
 }
 
 impl AppMetrics {
-    /// Makes the cells. `begun` counts HTTP requests, and TCP sessions on which the client sent something.
+    /// Creates the metrics of an app. `started` counts HTTP requests, and TCP sessions on which the client sent data.
     pub(crate) fn new(app: &Arc<str>, started: Counter) -> AppMetrics {
         let closed = |reason| {
             LocalCounter::new(
@@ -312,10 +313,10 @@ pub(crate) struct PortMetrics {
     pub(crate) active: LocalGauge,
     app: Arc<str>,
     port: String,
-    /// Requests by route and status class. Routes are in file order, and the last entry is for requests that no route
-    /// took. A counter is made when it is first needed.
+    /// Requests by route and status class. Routes are in file order, and the last entry is for requests that matched no
+    /// route. Each counter is created on first use.
     requests: Vec<[RefCell<Option<LocalCounter>>; 5]>,
-    /// How long requests took, by route as above; empty unless the app wants to know.
+    /// Request durations by route, indexed like `requests`; empty unless the app enables per-route metrics.
     durations: Vec<RefCell<Option<LocalHistogram>>>,
     routes: Vec<String>,
 }
@@ -354,7 +355,7 @@ impl PortMetrics {
         }
     }
 
-    /// Counts one answered request. `route` is an index into the routes; `None` = no route took it.
+    /// Counts one completed request. `route` is an index into the routes, or `None` if no route matched.
     pub(crate) fn record_request(&self, route: Option<usize>, status: u16, elapsed: Duration) {
         let route = route.unwrap_or(self.routes.len());
         if let Some(duration) = self.durations.get(route) {
@@ -417,7 +418,7 @@ impl TlsMetrics {
 }
 
 cells! {
-    /// Datagrams of one app on one worker.
+    /// UDP datagram metrics of one app on one worker.
     UdpMetrics { received_client: LocalCounter, received_upstream: LocalCounter, send_failures: LocalCounter }
 }
 
@@ -435,7 +436,7 @@ impl UdpMetrics {
 }
 
 cells! {
-    /// Requests of one app that its guards turned away on one worker: denied, or not checked because of a failure.
+    /// Requests of one app that its auth providers rejected on one worker: denied, or not checked because of a failure.
     AuthMetrics {
         basic_denied: LocalCounter, basic_failed: LocalCounter, jwt_denied: LocalCounter, jwt_failed: LocalCounter, forward_denied: LocalCounter,
         forward_failed: LocalCounter, grpc_denied: LocalCounter, grpc_failed: LocalCounter,
@@ -489,7 +490,7 @@ impl TargetMetrics {
 }
 
 cells! {
-    /// What became of the requests and sessions that one worker has sent to one target, for apps that want to know it.
+    /// Outcomes of the requests and sessions that one worker sent to one target, for apps that enable per-target metrics.
     TargetDetailMetrics { served: LocalCounter, error: LocalCounter, failed: LocalCounter, response: LocalHistogram }
 }
 
@@ -563,12 +564,12 @@ impl LimitMetrics {
     }
 }
 
-/// Counts a datagram that was dropped on its way to the worker whose it is.
+/// Counts a QUIC datagram that was dropped while being forwarded to the worker that owns its connection.
 pub(crate) fn datagram_dropped() {
     counter!("flotilla_limit_hits_total", "limit" => "h3_handover").increment(1);
 }
 
-/// Control side: sets whether the checks of a target pass.
+/// Sets whether a target passes its health checks.
 pub(crate) fn target_healthy(app: &Arc<str>, target: &Arc<str>, is_healthy: bool) {
     gauge!("flotilla_target_healthy", "app" => app.clone(), "target" => target.clone()).set(if is_healthy {
         1.0
@@ -577,19 +578,19 @@ pub(crate) fn target_healthy(app: &Arc<str>, target: &Arc<str>, is_healthy: bool
     });
 }
 
-/// Control side: counts a finished check.
+/// Counts a completed health check.
 pub(crate) fn target_checked(app: &Arc<str>, has_passed: bool) {
     let result = if has_passed { "pass" } else { "fail" };
     counter!("flotilla_target_health_checks_total", "app" => app.clone(), "result" => result).increment(1);
 }
 
-/// Control side: counts an endpoint that was ejected because it failed too often in a row.
+/// Counts an endpoint that was ejected after consecutive failures.
 pub(crate) fn target_ejected(app: &Arc<str>, target: &Arc<str>) {
     counter!("flotilla_target_ejections_total", "app" => app.clone(), "target" => target.clone())
         .increment(1);
 }
 
-/// Control side: sets the memory usage and its limit in bytes, and whether the limit is reached.
+/// Sets the memory usage and its limit in bytes, and whether the limit is reached.
 pub(crate) fn set_memory_usage(used: u64, budget: u64, is_overloaded: bool) {
     #[allow(clippy::cast_precision_loss, reason = "a gauge is a float; bytes of memory stay far below 2^53")]
     let [used, budget] = [used as f64, budget as f64];
@@ -598,17 +599,17 @@ pub(crate) fn set_memory_usage(used: u64, budget: u64, is_overloaded: bool) {
     gauge!("flotilla_overloaded").set(if is_overloaded { 1.0 } else { 0.0 });
 }
 
-/// Control side: counts a failed attempt to fetch the keys of tokens.
+/// Counts a failed attempt to fetch a JWKS.
 pub(crate) fn jwks_fetch_failed(app: &Arc<str>) {
     counter!("flotilla_access_keys_failed_total", "app" => app.clone()).increment(1);
 }
 
-/// Control side: sets the state of a circuit.
+/// Sets the state of a target's circuit breaker.
 pub(crate) fn set_circuit_state(app: &Arc<str>, target: &Arc<str>, state: u8) {
     gauge!("flotilla_circuit_state", "app" => app.clone(), "target" => target.clone()).set(f64::from(state));
 }
 
-/// Control side: counts lines of access logs. `lost`: why they were not written; empty if they were.
+/// Counts access log lines. `loss_reason` is why they were not written, or empty if they were.
 pub(crate) fn log_lines(loss_reason: &'static str, lines: u64) {
     match loss_reason {
         _ if lines == 0 => {}
@@ -617,24 +618,24 @@ pub(crate) fn log_lines(loss_reason: &'static str, lines: u64) {
     }
 }
 
-/// Control side: counts traced requests whose spans nobody gets.
+/// Counts traced requests whose spans were dropped.
 pub(crate) fn traces_lost(reason: &'static str, requests: u64) {
     if requests > 0 {
         counter!("flotilla_traces_lost_total", "reason" => reason).increment(requests);
     }
 }
 
-/// Control side: counts an accept task that died and was started again.
+/// Counts an accept task that died and was restarted.
 pub(crate) fn listener_restarted(app: &Arc<str>) {
     counter!("flotilla_listener_restarts_total", "app" => app.clone()).increment(1);
 }
 
-/// Control side: counts a worker that made no progress.
+/// Counts a worker that made no progress.
 pub(crate) fn worker_stalled() {
     counter!("flotilla_worker_stalls_total").increment(1);
 }
 
-/// Control side: sets whether one port is serving or draining.
+/// Sets whether a port is serving or draining.
 pub(crate) fn set_listener_state(app: &Arc<str>, port: u16, serving: bool, draining: bool) {
     for (state, is_active) in [("serving", serving), ("draining", draining)] {
         gauge!("flotilla_listeners", "app" => app.clone(), "port" => port.to_string(), "state" => state)
@@ -642,7 +643,7 @@ pub(crate) fn set_listener_state(app: &Arc<str>, port: u16, serving: bool, drain
     }
 }
 
-/// Control side: sets the life of a certificate that clients get from now on, in seconds since 1970.
+/// Sets the validity period of a certificate that is now served to clients, in seconds since the Unix epoch.
 #[allow(clippy::cast_precision_loss, reason = "a gauge is a float; seconds stay far below 2^53")]
 pub fn certificate(name: &str, not_before: i64, not_after: i64) {
     gauge!("flotilla_tls_certificate_not_before_timestamp_seconds", "certificate" => name.to_owned())
@@ -651,33 +652,33 @@ pub fn certificate(name: &str, not_before: i64, not_after: i64) {
         .set(not_after as f64);
 }
 
-/// Counts a failed TLS handshake with a client. The lookup of the series costs little beside the handshake.
+/// Counts a failed TLS handshake with a client. Looking up the series is cheap compared with the handshake.
 pub(crate) fn tls_handshake_failed(app: &Arc<str>, reason: &'static str) {
     counter!("flotilla_tls_handshake_failures_total", "app" => app.clone(), "reason" => reason).increment(1);
 }
 
-/// Control side: counts a lookup of a name, once for all apps that use the name.
+/// Counts a DNS lookup, once for all apps that use the name.
 pub(crate) fn dns_lookup_finished(is_ok: bool) {
     counter!("flotilla_dns_lookups_total", "result" => if is_ok { "ok" } else { "failed" }).increment(1);
 }
 
-/// Control side: counts a reload of changed certificate files.
+/// Counts a reload of changed certificate files.
 pub(crate) fn certificates_reloaded(result: &'static str) {
     counter!("flotilla_tls_certificates_reloaded_total", "result" => result).increment(1);
 }
 
-/// Control side: sets the generation that serves an app.
+/// Sets the generation that serves an app.
 pub(crate) fn set_serving_generation(app: &Arc<str>, generation: u64) {
     #[allow(clippy::cast_precision_loss, reason = "a gauge is a float; generations stay far below 2^53")]
     gauge!("flotilla_listener_generation", "app" => app.clone()).set(generation as f64);
 }
 
-/// Control side: records how long a port took to close after it was last needed.
+/// Records how long a port took to close after it was last needed.
 pub(crate) fn record_drain_duration(app: &Arc<str>, after: Duration) {
     histogram!("flotilla_listener_drain_duration_seconds", "app" => app.clone()).record(after.as_secs_f64());
 }
 
-/// Control side: counts a generation whose sessions were cut.
+/// Counts a generation whose sessions were aborted at the drain deadline.
 pub(crate) fn drain_forced(app: &Arc<str>) {
     counter!("flotilla_listener_drain_forced_total", "app" => app.clone()).increment(1);
 }

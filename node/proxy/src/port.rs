@@ -1,9 +1,9 @@
 //! A port: the apps that share it, and how a connection or request finds its app.
 //!
-//! Most ports belong to one app, which takes everything that arrives. Several apps can share a port by the names that
-//! clients ask for: the `Host` of a request, or the server name of a TLS hello. [`PortBindings`] is replaced when an app
-//! comes, goes or claims other names. A shift of one app swaps what its own [`PortBinding`] leads to and does not touch the
-//! others.
+//! Most ports belong to one app, which receives all their traffic. Several apps can share a port by host name: the
+//! `Host` header of a request, or the SNI of a TLS ClientHello. [`PortBindings`] is replaced when an app is added or
+//! removed, or changes its host names. Switching an app to another generation only swaps the config in its own
+//! [`PortBinding`] and does not affect the other apps.
 
 use std::{
     cell::{Cell, RefCell},
@@ -45,14 +45,14 @@ type ActiveConfigCell = ArcSwapOption<ActiveConfig>;
 /// The apps of a port; `None` until one of them serves it.
 type BindingsCell = ArcSwapOption<PortBindings>;
 
-/// A port as the workers see it.
+/// The state of a listening port that all workers share.
 pub(crate) struct ListenerState {
     pub(crate) id: u64,
     pub(crate) address: IpAddr,
     pub(crate) port: u16,
     pub(crate) transport: TransportProtocol,
     pub(crate) bindings: Arc<BindingsCell>,
-    /// The way of datagrams between the workers, on a port with HTTP/3.
+    /// Routes QUIC datagrams between the workers, on a port with HTTP/3.
     pub(crate) datagram_router: OnceLock<Arc<DatagramRouter>>,
 }
 
@@ -61,8 +61,8 @@ impl ListenerState {
         PortKey { address: self.address, port: self.port, transport: self.transport }
     }
 
-    /// Chooses the app and the generation for a client that asks for `name`, where no worker is at hand. `random` are
-    /// random bits for this client. `None`: no app takes it.
+    /// Selects the app and the generation for a client with this server name, for callers without access to a worker.
+    /// `random` holds random bits for this client. Returns `None` if no app matches.
     pub(crate) fn select_config(
         &self,
         name: ServerName<'_>,
@@ -84,39 +84,40 @@ impl ListenerState {
     }
 }
 
-/// One app on one port: the only place where a port meets the generation that serves it. A shift is one swap in here.
+/// One app on one port, and the only link from the port to the generation that serves it. Switching generations is one
+/// atomic swap of `active`.
 pub(crate) struct PortBinding {
     id: u64,
     pub(crate) app: Arc<str>,
     pub(crate) active: Arc<ActiveConfigCell>,
     /// Open connections of the app on this port.
     pub(crate) connection_limit: Arc<ConnectionLimit>,
-    /// Addresses and connections that carry too much traffic to be one client. Empty until two generations have shared
-    /// the clients.
+    /// Addresses and connections that carry too much traffic to be a single client. Unset until traffic is first split
+    /// between two generations.
     heavy_hitters: OnceLock<Box<HeavyHitters>>,
-    /// Whether the app has left the port, so that no new client will be led to it.
+    /// Whether the app was removed from the port, so that no new client is routed to it.
     pub(crate) is_removed: AtomicBool,
 }
 
 /// The apps that share a port.
 #[derive(Clone)]
 pub(crate) struct PortBindings {
-    /// The app that has the port to itself and gets everything; `None` if several share it.
+    /// The only app on the port, which receives all traffic; `None` if several apps share the port.
     pub(crate) exclusive: Option<Arc<PortBinding>>,
     /// Any one of the apps, for the settings that all of them have in common.
     pub(crate) first: Arc<PortBinding>,
     pub(crate) hosts: HostTable,
-    /// The app that gets all names that no app has claimed.
+    /// The app that receives all host names that no other app has claimed.
     pub(crate) catch_all: Option<Arc<PortBinding>>,
-    /// The app that makes the TLS handshake with clients that send no server name, if `any` does not.
+    /// The app that handles the TLS handshake of clients without SNI, if there is no `catch_all` app.
     pub(crate) no_sni_default: Option<Arc<PortBinding>>,
 }
 
-/// What a TLS client says about the server that it wants.
+/// The server name (SNI) in a TLS ClientHello.
 #[derive(Clone, Copy)]
 pub(crate) enum ServerName<'a> {
     Sent(&'a str),
-    /// The client sent no name, and has connected to this address.
+    /// The client sent no SNI. Holds the local address that it connected to.
     Absent(Option<IpAddr>),
 }
 
@@ -128,7 +129,7 @@ impl<'a> ServerName<'a> {
         )
     }
 
-    /// The address that stands in for the name.
+    /// Returns the local address that is used in place of a missing SNI.
     pub(crate) fn address(self) -> Option<IpAddr> {
         match self {
             ServerName::Sent(_) => None,
@@ -152,13 +153,13 @@ impl PortBinding {
 }
 
 impl PortBindings {
-    /// Returns the table for a port that one app has to itself.
+    /// Returns the bindings of a port that has only one app.
     pub(crate) fn exclusive(binding: &Arc<PortBinding>) -> PortBindings {
         let (exclusive, first) = (Some(Arc::clone(binding)), Arc::clone(binding));
         PortBindings { exclusive, first, hosts: HostTable::default(), catch_all: None, no_sni_default: None }
     }
 
-    /// Finds the app for `name`, a host as clients write it.
+    /// Finds the app for a host name as sent by the client (not yet normalized).
     fn for_host(&self, name: Option<&str>) -> Option<&Arc<PortBinding>> {
         name.and_then(|name| self.hosts.find(name)).or(self.catch_all.as_ref())
     }
@@ -177,18 +178,18 @@ impl PortBindings {
 pub(crate) struct LocalPort {
     pub(crate) listener: Arc<ListenerState>,
     bindings: RefCell<Cache<Arc<BindingsCell>, Option<Arc<PortBindings>>>>,
-    /// The tenant of a port that has only one, and the table it was read from.
+    /// The cached binding of a port with only one app, and the table it was read from.
     exclusive: RefCell<Option<(Arc<PortBindings>, Rc<LocalBinding>)>>,
-    /// The tenants that this worker has served on the port, by id.
+    /// The bindings that this worker has served on the port, by id.
     known: RefCell<HashMap<u64, Rc<LocalBinding>>>,
     all_known: Rc<KnownBindings>,
-    /// Connections whose first request was their last, since the accept loop last acted on this number.
+    /// Number of connections that closed after a single request, since the accept loop last reset this counter.
     pub(crate) single_request_connections: Cell<u16>,
     /// For tests: makes the accept task panic.
     pub(crate) inject_panic: Cell<bool>,
 }
 
-/// All tenants that a worker has served, by port and id.
+/// All port bindings that a worker has served, as pairs of port and binding id.
 pub(crate) type KnownBindings = SweepList<(Weak<LocalPort>, u64)>;
 
 /// One worker's view of a [`PortBinding`].
@@ -204,14 +205,14 @@ pub(crate) struct LocalBinding {
 pub(crate) struct ListenerRef {
     pub(crate) port: Rc<LocalPort>,
     pub(crate) binding: Rc<LocalBinding>,
-    /// The client, if this proxy terminates its TLS.
+    /// The client's TLS state, if this proxy terminates TLS.
     pub(crate) tls: Option<Rc<TlsClient>>,
     /// `None` for a connection without TLS to an app that had no filters when it was accepted.
     pub(crate) info: Option<Arc<ConnectionInfo>>,
 }
 
 impl ListenerRef {
-    /// Returns what filters can read about the connection of the client `peer`.
+    /// Returns the connection properties that filters can read, for the client at `peer`.
     pub(crate) fn connection_info(&self, peer: SocketAddr, active: &ActiveConfig) -> Arc<ConnectionInfo> {
         let info = self
             .info
@@ -242,7 +243,7 @@ impl LocalPort {
         }
     }
 
-    /// Returns the app that has the port to itself; `None` if several share it, or if none serves it yet.
+    /// Returns the only app on the port; `None` if several share it, or if none serves it yet.
     pub(crate) fn exclusive(self: &Rc<Self>) -> Option<Rc<LocalBinding>> {
         let mut cache = self.bindings.borrow_mut();
         let bindings = cache.load().as_ref()?;
@@ -258,7 +259,7 @@ impl LocalPort {
         }
     }
 
-    /// Finds the app for a connection or request that asks for `name`; `None` if there is none.
+    /// Finds the app for a connection or request with the host name `name`; `None` if there is none.
     pub(crate) fn for_host(self: &Rc<Self>, name: Option<&str>) -> Option<Rc<LocalBinding>> {
         if let Some(exclusive) = self.exclusive() {
             return Some(exclusive);
@@ -267,7 +268,7 @@ impl LocalPort {
         Some(self.local_binding(cache.load().as_ref()?.for_host(name)?))
     }
 
-    /// Finds the app that makes a TLS handshake; `None` if there is none.
+    /// Finds the app that handles a TLS handshake; `None` if there is none.
     pub(crate) fn for_handshake(self: &Rc<Self>, name: ServerName<'_>) -> Option<Rc<LocalBinding>> {
         if let Some(exclusive) = self.exclusive() {
             return Some(exclusive);
@@ -286,7 +287,7 @@ impl LocalPort {
         Some(self.local_binding(bindings.catch_all.as_ref().unwrap_or(&bindings.first)))
     }
 
-    /// Starts this worker's instances of the filters of an app. From then on the regular upkeep keeps them running.
+    /// Starts this worker's instances of an app's filters. Periodic maintenance keeps them running afterwards.
     pub(crate) fn start_filters(self: &Rc<Self>, worker: &Rc<Worker>, binding: &Arc<PortBinding>) {
         self.local_binding(binding).start_filters(worker);
     }
@@ -300,8 +301,8 @@ impl LocalPort {
         Rc::clone(known.entry(binding.id).or_insert_with(fresh))
     }
 
-    /// Releases a table that is no longer current, so that an idle port keeps no old generation. The current one is
-    /// read when the next client arrives.
+    /// Releases a stale binding table, so that an idle port does not keep an old generation alive. The current table is
+    /// loaded when the next client arrives.
     pub(crate) fn release_stale(&self) {
         let mut cache = self.bindings.borrow_mut();
         let latest = cache.load();
@@ -313,12 +314,12 @@ impl LocalPort {
         }
     }
 
-    /// Releases the old generations of one tenant. Returns false, and forgets the tenant, if it has left the port and
-    /// nothing uses it any more.
+    /// Releases the old generations of one binding. Returns false, and drops the binding, if its app was removed from
+    /// the port and nothing uses it any more.
     pub(crate) fn release_stale_binding(&self, worker: &Rc<Worker>, binding: u64) -> bool {
         let mut known = self.known.borrow_mut();
         let Some(local) = known.get(&binding) else { return false };
-        // First, so that an instance passes from the old generation to the new one.
+        // Start the filters first, so that their instances are handed over from the old generation to the new one.
         local.start_filters(worker);
         local.release_stale();
         let is_used = !local.shared.is_removed.load(Relaxed) || Rc::strong_count(local) > 1;
@@ -355,13 +356,13 @@ impl LocalBinding {
         }
     }
 
-    /// Chooses the generation for a client: one atomic read, and a comparison as long as nothing changed. If two
-    /// generations share the clients, what is known about the client decides.
+    /// Chooses the generation for a client, which costs one atomic load and a comparison while nothing has changed.
+    /// During a traffic split, the client's split key decides.
     pub(crate) fn choose(&self, worker: &Worker, split_key: SplitKey) -> Rc<WorkerConfig> {
         self.apply_split(worker, self.current_config(worker), split_key)
     }
 
-    /// Chooses the generation for a request, whose client a trusted proxy may have named in the header fields.
+    /// Chooses the generation for a request. A trusted proxy may have supplied the client address in forwarding headers.
     pub(crate) fn choose_for_request(
         &self,
         worker: &Worker,
@@ -374,7 +375,7 @@ impl LocalBinding {
             return first;
         }
         let chosen = self.apply_split(worker, first, client_info.split_key());
-        // Each generation has its own list of trusted proxies, so the chosen one reads the fields again.
+        // Each generation has its own list of trusted proxies, so the headers are parsed again for the chosen one.
         chosen.shared.read_forwarded(client_info, request);
         chosen
     }
@@ -389,13 +390,11 @@ impl LocalBinding {
         }
     }
 
-    /// Returns what the app serves on this port now.
+    /// Returns the config that the app currently serves on this port.
     pub(crate) fn current_config(&self, worker: &Worker) -> Rc<WorkerConfig> {
         let mut cache = self.active.borrow_mut();
-        let active = cache
-            .load()
-            .as_ref()
-            .expect("a tenant is published once it serves, and keeps what it served last");
+        let active =
+            cache.load().as_ref().expect("a binding has an active config from the time it is published");
         let mut current = self.current.borrow_mut();
         match &*current {
             Some(local) if Arc::ptr_eq(&local.shared, active) => Rc::clone(local),

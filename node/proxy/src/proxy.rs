@@ -1,4 +1,4 @@
-//! The public handle of the proxy: starts the threads, carries out what `control` decides, and shuts down.
+//! The public handle of the proxy: starts the threads, applies the effects that `control` returns, and shuts down.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -46,16 +46,16 @@ use crate::{
 
 /// How often the watchdog checks that the workers make progress.
 const WATCHDOG_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a shutdown waits for sessions to disappear after it has cut them.
+/// How long a shutdown waits for sessions to end after it has force-closed them.
 const CUT_GRACE: Duration = Duration::from_secs(1);
 /// How long a closing port still accepts clients that are in the middle of their TCP handshake: more than a round trip
 /// to the next data centre.
 const HANDSHAKE_GRACE: Duration = Duration::from_millis(250);
 /// How long to search for the process that holds a port; after that the error does not name it.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long an audit waits for each worker to say which ports it accepts on.
+/// How long an audit waits for each worker to report which ports it accepts on.
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often the files of certificates and passwords are checked for changes.
+/// How often certificate and password files are checked for changes.
 const FILE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How often a shutdown checks whether the last session has ended.
 const SHUTDOWN_POLL: Duration = Duration::from_millis(20);
@@ -71,13 +71,14 @@ pub struct AppLoad {
     pub begun: u64,
 }
 
-/// A running proxy. Clones are the same proxy; it ends with [`Proxy::shutdown`] or its last clone.
+/// A handle to a running proxy. Clones share the proxy, which stops on [`Proxy::shutdown`] or when the last clone is
+/// dropped.
 #[derive(Clone)]
 pub struct Proxy(Arc<Inner>);
 
 type ChangedApps = Mutex<BTreeSet<Arc<str>>>;
 
-/// The apps whose status has changed, collected for a caller that asks for them now and then.
+/// A subscription that collects the apps whose status has changed, until the caller takes them.
 pub struct Changes {
     version: watch::Receiver<u64>,
     apps: Arc<ChangedApps>,
@@ -99,7 +100,7 @@ impl Changes {
     }
 }
 
-/// A private listener on the loopback interface that leads to one generation; closed when dropped.
+/// A private loopback listener that routes to one generation, for probes. Closed when dropped.
 pub struct ProbeListener {
     inner: Weak<Inner>,
     listener_id: u64,
@@ -127,7 +128,7 @@ struct Inner {
     signers: Signers,
     zone: Option<String>,
     names_policy: NamesPolicy,
-    /// Resolver for the configured name server; `None` = the resolver of the system.
+    /// Resolver for the configured DNS server; `None` = the system resolver.
     resolver: Option<Arc<Resolver>>,
     close_horizon: Duration,
     state: Mutex<ControlState>,
@@ -137,16 +138,16 @@ struct Inner {
     control: Handle,
     tasks: TaskTracker,
     stop: CancellationToken,
-    /// Wakes the control loop to look at the state again.
+    /// Wakes the control loop, so that it re-reads the state.
     control_wakeup: Notify,
     changed: watch::Sender<u64>,
-    /// The name sets of all living [`Changes`], which [`Inner::notify_changed`] adds changed apps to.
+    /// The app sets of all live [`Changes`] subscriptions, to which [`Inner::notify_changed`] adds changed apps.
     subscribers: Mutex<Vec<Weak<ChangedApps>>>,
-    /// How long the worker that has stood still for longest had done so at the last check of the watchdog.
+    /// Duration of the longest ongoing worker stall at the last watchdog check, in milliseconds.
     stalled_millis: AtomicU64,
 }
 
-/// Code of the embedding program that a configuration can refer to by name.
+/// Extensions supplied by the embedding program, which a configuration can refer to by name.
 #[derive(Clone, Default)]
 pub struct Extensions {
     pub strategies: Strategies,
@@ -162,17 +163,18 @@ impl Drop for Inner {
 }
 
 impl Proxy {
-    /// Starts the workers and a small control thread (checks, name resolution, closing ports). Needs no runtime.
+    /// Starts the workers and a small control thread (health checks, DNS resolution, closing ports). Needs no tokio
+    /// runtime.
     pub fn start(config: ProxyConfig) -> io::Result<Proxy> {
         Proxy::start_with(config, Extensions::default())
     }
 
-    /// Starts the proxy like [`Proxy::start`], with code of the embedding program.
+    /// Starts the proxy like [`Proxy::start`], with extensions of the embedding program.
     pub fn start_with(config: ProxyConfig, extensions: Extensions) -> io::Result<Proxy> {
         let Extensions { strategies, layers, signers, sources } = extensions;
         #[cfg(target_os = "linux")]
         if let Err(error) = crate::socket::fd_table::reserve() {
-            tracing::debug!(%error, "make room for descriptors");
+            tracing::debug!(%error, "failed to grow the file descriptor table");
         }
         let workers = config.workers.max(1);
         let (log, records) = AccessLog::new(workers);
@@ -199,7 +201,7 @@ impl Proxy {
             log,
             release_memory: config.give_back,
         });
-        // The first sample is taken here, so that the limit holds from the first connection on.
+        // Take the first memory sample here, so that the limit applies from the first connection.
         shared.overload.sample();
         let mut commands = Vec::new();
         let mut threads = Vec::new();
@@ -241,25 +243,26 @@ impl Proxy {
         let thread = thread::Builder::new()
             .name("proxy-control".into())
             .spawn(move || runtime.block_on(stop.run_until_cancelled(control_loop(weak))))?;
-        // The thread is not among those that a shutdown joins, because it carries the shutdown out.
+        // A shutdown does not join this thread, because the shutdown runs on it.
         drop(thread);
         Ok(Proxy(inner))
     }
 
-    /// Sets the addresses of the load balancers in front of this proxy. Each stands for many clients, so the limit per
-    /// client address does not apply to it. Replaces the addresses of the last call.
+    /// Sets the addresses of the load balancers in front of this proxy. Each carries many clients, so the per-address
+    /// connection limit does not apply to it. Replaces the addresses of the previous call.
     pub fn set_balancer_addresses(&self, addresses: impl IntoIterator<Item = IpAddr>) {
         self.0.shared.admission.set_balancers(addresses);
     }
 
-    /// Sets what certificate authorities may ask for, on all ports. Replaces what was set before.
+    /// Sets the ACME challenge responses that are served on all ports, replacing the previous ones.
     pub fn set_acme_challenges(&self, challenges: AcmeChallenges) -> Result<(), rustls::Error> {
         self.0.shared.acme_challenges.set(challenges)
     }
 
-    /// Sets the secret by which clients of HTTP/3 hear at once that the process is gone which had their connection. Each
-    /// process that has the ports later needs the same one. Without it, the private key of a port takes its place, and
-    /// clients wait for their own timeout if that has changed. The first call counts, for ports that open after it.
+    /// Sets the secret for QUIC stateless resets, which notify HTTP/3 clients immediately that the process that held
+    /// their connection is gone. Every later process on these ports needs the same secret. If unset, the port's private
+    /// key is used instead, and clients wait for their own timeout if that key has changed. Only the first call takes
+    /// effect, and only for ports opened after it.
     pub fn set_reset_secret(&self, secret: [u8; 32]) {
         let _is_set = self.0.shared.reset_secret.set(Secret::new(secret));
     }
@@ -271,7 +274,8 @@ impl Proxy {
         control::check(app, &shared.strategies, &shared.layers, &shared.filters, shared.heartbeats.len())
     }
 
-    /// Compiles a generation, binds its ports, and starts to resolve and check its targets. It serves nothing yet.
+    /// Compiles a generation, binds its ports, and starts to resolve and health-check its targets. It serves no traffic
+    /// yet.
     /// Preparing the same generation again changes nothing.
     pub async fn prepare(&self, app: AppConfig) -> Result<(), PrepareError> {
         self.prepare_compiled(self.compile(app)?).await
@@ -316,19 +320,19 @@ impl Proxy {
         self.0.tasks.spawn_on(search, &self.0.control).await.ok()?
     }
 
-    /// Replaces the groups of apps, by their names. An app is in one group at most.
+    /// Replaces the app groups, keyed by group name. An app is in at most one group.
     pub fn set_groups(&self, groups: BTreeMap<String, GroupConfig>) {
         self.0.state().set_groups(groups, &self.0.compiler());
     }
 
-    /// Replaces weights of targets of an app, in all of its generations and until it is called again. Sessions and
-    /// requests that have begun go on where they are. This changes no digest.
+    /// Overrides target weights in all generations of an app, until the next call. Sessions and requests in progress
+    /// stay on their endpoints. The config digest does not change.
     pub fn set_weights(&self, app: &str, weights: &Weights) {
         self.0.state().set_weights(app, weights, &self.0.compiler());
     }
 
-    /// Gives a prepared generation all new sessions and requests of its ports, atomically per port. Ports that only its
-    /// predecessor had begin to close.
+    /// Routes all new sessions and requests on its ports to a prepared generation, atomically per port. Ports that only
+    /// the previous generation used begin to close.
     pub fn serve(&self, app: &str, generation: u64) -> Result<(), UnknownGeneration> {
         let mut state = self.0.state();
         let effects = state.serve(app, generation, &self.0.compiler())?;
@@ -348,20 +352,20 @@ impl Proxy {
         }
     }
 
-    /// Lets the apps of a shared port differ in `socket`, `proxy_protocol` and `trusted_proxies`, so that they can change
-    /// these one after the other. While they differ, a new connection may get the settings of any of them: the caller must
-    /// make sure that they end up equal. [`NamesPolicy::NewestGeneration`] implies this.
+    /// Allows the apps on a shared port to differ in `socket`, `proxy_protocol` and `trusted_proxies`, so that these
+    /// can be changed one app at a time. While they differ, a new connection may get the settings of any of the apps:
+    /// the caller must make sure that they end up equal. [`NamesPolicy::NewestGeneration`] implies this.
     pub fn allow_mixed_port_settings(&self) {
         self.0.state().allows_mixed_port_settings = true;
     }
 
-    /// Lets two prepared generations share the clients of an app: `newer` takes `percent` of them (1 to 99), `older`
-    /// the rest.
+    /// Splits the traffic of an app between two prepared generations: `newer` gets `percent` of the clients (1 to 99),
+    /// and `older` the rest.
     ///
-    /// A client is known by its address. It stays with its generation while the share does not change, and moves to
-    /// `newer` only as the share grows. An address from which very many connections come belongs to a balancer: there
-    /// the share applies to its connections, or to the requests of a connection that carries most of them. A port that
-    /// only one of the two generations has is served by that one.
+    /// Clients are identified by IP address. A client stays on its generation while the percentage is unchanged, and
+    /// only moves to `newer` as it grows. An address with very many connections is treated as a load balancer: its
+    /// traffic is split per connection, or per request if one connection carries most of the requests. A port that only
+    /// one of the two generations has is served by that one.
     pub fn share(&self, app: &str, newer: u64, percent: u8, older: u64) -> Result<(), UnknownGeneration> {
         let mut state = self.0.state();
         let shares = TrafficShares { newer, percent: percent.clamp(1, 99), older };
@@ -379,8 +383,8 @@ impl Proxy {
         Ok(())
     }
 
-    /// Forgets a generation as soon as its ports are closed. Sessions that still use it live on, at most for
-    /// `cut_after` from now if that is given.
+    /// Removes a generation as soon as its ports are closed. Sessions that still use it continue; if `cut_after` is
+    /// given, they are force-closed that long from now.
     pub fn remove(
         &self,
         app: &str,
@@ -394,14 +398,15 @@ impl Proxy {
     }
 
     /// Makes the ports of `app` close within a second once its generations are drained or removed, instead of after
-    /// [`ProxyConfig::close_horizon`]. This is for an app that must not be served any more, even at the price of
-    /// connections that are being established. Preparing a generation of the app takes it back.
+    /// [`ProxyConfig::close_horizon`]. This is for an app that must not be served any more, even at the cost of
+    /// connections that are being established. Preparing a generation of the app cancels the eviction.
     pub fn evict(&self, app: &str) {
         self.0.state().evict(app);
     }
 
-    /// Opens a private way in to a prepared generation, for as long as the returned door is kept. It is used by no
-    /// client. `port` and `protocol` choose among the ports of the generation; the first that fits is taken.
+    /// Opens a private loopback listener for probing a prepared generation. It stays open until the returned handle is
+    /// dropped, and no client uses it. `port` and `protocol` select among the generation's ports; the first match is
+    /// used.
     pub fn open_probe_listener(
         &self,
         app: &str,
@@ -421,18 +426,18 @@ impl Proxy {
         self.0.state().status(Instant::now())
     }
 
-    /// Reads the access log of one app, or of all if `app` is empty: the last records, and then new ones. An app without
-    /// a log is recorded for as long as somebody reads it.
+    /// Follows the access log of one app, or of all if `app` is empty: the most recent records, then new ones. An app
+    /// without an access log is recorded for as long as it has a reader.
     pub fn watch_log(&self, app: &str) -> Watch {
         Watch::new(&self.0.shared.log, app)
     }
 
-    /// Takes the traces of all apps from now on, from whoever took them before. Without this no request is traced.
+    /// Subscribes to the traces of all apps, replacing the previous subscriber. Without a subscriber no request is traced.
     pub fn traces(&self) -> Traces {
         Traces::new(&self.0.shared.log)
     }
 
-    /// Compares what the workers serve with what was decided, corrects every difference, and returns them.
+    /// Compares what the workers serve with the desired state, corrects any drift, and returns the differences.
     pub async fn audit(&self) -> Vec<Drift> {
         let expected = self.0.state().expected_listeners();
         let mut replies = Vec::new();
@@ -443,7 +448,7 @@ impl Proxy {
         });
         let mut accepting: Vec<Option<BTreeSet<u64>>> = Vec::new();
         for reply in replies {
-            // A worker that does not answer is left to the watchdog.
+            // An unresponsive worker is left to the watchdog.
             let slots = tokio::time::timeout(AUDIT_TIMEOUT, reply).await.ok().and_then(Result::ok);
             accepting.push(slots.map(BTreeSet::from_iter));
         }
@@ -476,7 +481,8 @@ impl Proxy {
         self.0.state().is_listening(port)
     }
 
-    /// Returns the certificates that clients get now. Of several with one name, it is the one that expires first.
+    /// Returns the certificates currently served to clients. Of several with the same name, returns the one that
+    /// expires first.
     pub fn certificates(&self) -> Vec<Arc<store::Entry>> {
         let with_files = self.0.state().reloadables();
         with_files.certificates()
@@ -487,22 +493,22 @@ impl Proxy {
         self.0.state().apps().cloned().collect()
     }
 
-    /// Whether new connections are turned away because memory is short.
+    /// Whether new connections are rejected because of memory pressure.
     pub fn is_overloaded(&self) -> bool {
         self.0.shared.overload.is_shedding()
     }
 
-    /// Returns how long the worker that has stood still for longest has made no progress, to the second.
+    /// Returns the duration of the longest ongoing worker stall, with a resolution of one second.
     pub fn stalled_for(&self) -> Duration {
         Duration::from_millis(self.0.stalled_millis.load(Relaxed))
     }
 
-    /// Returns the totals of one generation; `None` if it does not run.
+    /// Returns the stats of one generation; `None` if it is not running.
     pub fn generation_stats(&self, app: &str, generation: u64) -> Option<GenerationStats> {
         self.0.state().stats(app, generation)
     }
 
-    /// Returns the totals of all generations that run.
+    /// Returns the stats of all running generations, each with its app and generation number.
     pub fn all_generation_stats(&self) -> Vec<(Arc<str>, u64, GenerationStats)> {
         self.0.state().all_stats()
     }
@@ -536,12 +542,12 @@ impl Proxy {
         counts.into_iter().filter_map(load).collect()
     }
 
-    /// Returns the number of traffic threads, which is also the number of sockets of each port.
+    /// Returns the number of worker threads, which is also the number of sockets per port.
     pub fn workers(&self) -> usize {
         self.0.commands.len()
     }
 
-    /// Returns what the runtime of each traffic thread knows of its work.
+    /// Returns the tokio runtime metrics of each worker thread.
     pub fn runtimes(&self) -> &[RuntimeMetrics] {
         &self.0.runtimes
     }
@@ -550,24 +556,24 @@ impl Proxy {
         self.0.state()
     }
 
-    /// Runs a task beside the workers, for as long as the proxy runs.
+    /// Spawns a task on the control runtime, where it runs until the proxy stops.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.0.tasks.spawn_on(task, &self.0.control);
     }
 
-    /// Asks HTTP clients to close with their next response, spread over this time, and closes connections that stay
-    /// idle. Ports stay open and everything that arrives is served. `None`: stops asking.
+    /// Drains HTTP connections: signals clients to close after their next response, spread over the period `over`, and
+    /// closes connections that stay idle. Ports stay open and all incoming traffic is served. `None` stops draining.
     pub fn drain_connections(&self, period: Option<Duration>) {
         self.0.command_all(|| WorkerCommand::Drain { period });
     }
 
-    /// Closes every connection that is open now. Ports stay open.
+    /// Force-closes every open connection. Ports stay open.
     pub fn cut(&self) {
         self.0.command_all(|| WorkerCommand::AbortAll);
     }
 
-    /// Shuts down: accepts the connections that are waiting, closes the ports, and asks HTTP clients to close with
-    /// their next response. Waits for sessions until `deadline` has passed, then cuts those that are left.
+    /// Shuts down gracefully: accepts the queued connections, closes the ports, and signals HTTP clients to close after
+    /// their next response. Waits for sessions until `deadline` has passed, then force-closes the rest.
     pub async fn shutdown(self, deadline: Duration) {
         let inner = Arc::clone(&self.0);
         // The work runs on the control runtime, so that the caller needs no runtime of its own.
@@ -576,7 +582,7 @@ impl Proxy {
         let _closed = stopped.await;
     }
 
-    /// For tests of the audit: makes a port lead to another prepared generation of its app.
+    /// For tests of the audit: routes a port to another prepared generation of its app.
     #[doc(hidden)]
     pub fn inject_wrong_generation(&self, address: IpAddr, port: u16, app: &str, generation: u64) -> bool {
         self.0.state().inject_wrong_generation(tcp_port_key(address, port), app, generation)
@@ -597,7 +603,7 @@ impl Proxy {
         self.0.command(worker, WorkerCommand::Stall { time });
     }
 
-    /// For tests of the restart: makes the accept task of a port on one worker panic.
+    /// For tests of listener restarts: makes the accept task of a port on one worker panic.
     #[doc(hidden)]
     pub fn fail_listener(&self, address: IpAddr, port: u16, worker: usize) {
         if let Some(listener_id) = self.0.state().listener_id(tcp_port_key(address, port)) {
@@ -614,7 +620,7 @@ impl Proxy {
 
 impl Inner {
     fn state(&self) -> MutexGuard<'_, ControlState> {
-        // A panic while the lock was held left a state that the next `settle` corrects.
+        // If a panic poisoned the lock, the next `reconcile` repairs the state.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -698,7 +704,8 @@ impl Inner {
         }
     }
 
-    /// Makes a port drop new handshakes, once the kernel keeps no client back. This is the last step before it closes.
+    /// Makes a port drop new SYNs, once `TCP_DEFER_ACCEPT` holds back no more connections. The last step before the
+    /// port closes.
     async fn reject_new_handshakes(&self, key: PortKey) {
         let Some(sockets) = self.state().own_sockets(key) else { return };
         if let Some(settled_at) = sockets.disable_defer_accept() {
@@ -707,7 +714,7 @@ impl Inner {
         sockets.reject_new_handshakes();
     }
 
-    /// Tells every worker to close a slot, and waits until all have done so.
+    /// Commands every worker to close a listener, and waits until all have done so.
     async fn close(&self, listener_id: u64) {
         let mut replies = Vec::new();
         self.command_all(|| {
@@ -716,7 +723,7 @@ impl Inner {
             WorkerCommand::Close { listener_id, done }
         });
         for reply in replies {
-            // A worker that does not answer is gone, and its sockets with it.
+            // A worker that does not reply has exited, which closed its sockets.
             let _closed = reply.await;
         }
     }
@@ -759,7 +766,7 @@ impl Inner {
             && (self.shared.admission.open_connections() > 0 || self.state().has_ports())
         {
             tokio::time::sleep(SHUTDOWN_POLL).await;
-            // A call that was under way on another thread may have opened a port after the others were closed.
+            // A concurrent call on another thread may have opened a port after the others were closed.
             self.close_all_ports();
         }
     }
@@ -774,7 +781,7 @@ fn tcp_port_key(address: IpAddr, port: u16) -> PortKey {
     PortKey { address, port, transport: TransportProtocol::Tcp }
 }
 
-/// Samples the memory usage, until the proxy ends or if there is no memory limit.
+/// Samples the memory usage until the proxy stops. Returns immediately if there is no memory limit.
 async fn watch_memory(inner: Weak<Inner>) {
     let mut interval = tokio::time::interval(overload::SAMPLE_INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -787,7 +794,7 @@ async fn watch_memory(inner: Weak<Inner>) {
     }
 }
 
-/// Runs on the control thread: closes what is due, and watches the workers.
+/// Runs on the control thread: closes ports and sessions when their deadlines pass, and runs the worker watchdog.
 async fn control_loop(inner: Weak<Inner>) {
     let mut watchdog = Watchdog::default();
     let mut watch = tokio::time::interval(WATCHDOG_INTERVAL);
@@ -801,14 +808,14 @@ async fn control_loop(inner: Weak<Inner>) {
                 None => std::future::pending().await,
             }
         };
-        // All arms are cancel-safe: a missed notification is stored, and the timers go on anyway.
+        // All arms are cancel-safe: a missed notification is stored, and the timers keep running.
         tokio::select! {
             () = strong.control_wakeup.notified() => continue,
             now = watch.tick() => {
                 let heartbeats = strong.shared.heartbeats.iter().map(|heartbeat| heartbeat.load(Relaxed));
                 for worker in watchdog.check(heartbeats, now) {
                     metrics::worker_stalled();
-                    tracing::warn!(worker, "worker makes no progress");
+                    tracing::warn!(worker, "worker is stalled");
                 }
                 let stalled = WATCHDOG_INTERVAL.saturating_mul(watchdog.max_missed_checks()).as_millis();
                 strong.stalled_millis.store(u64::try_from(stalled).unwrap_or(u64::MAX), Relaxed);
@@ -821,7 +828,7 @@ async fn control_loop(inner: Weak<Inner>) {
     }
 }
 
-/// Reads certificates, authorities and passwords again when their files change.
+/// Reloads certificates, CAs and passwords when their files change.
 async fn watch_files(inner: Weak<Inner>) {
     loop {
         tokio::time::sleep(FILE_POLL_INTERVAL).await;

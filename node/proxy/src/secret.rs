@@ -1,4 +1,4 @@
-//! Values that must not be shown to anybody but the code that uses them.
+//! A wrapper that keeps secret values out of logs and error messages.
 
 use std::fmt;
 
@@ -12,7 +12,7 @@ impl<T> Secret<T> {
         Secret(value)
     }
 
-    /// Returns the value, for use only: it must not be written anywhere.
+    /// Returns the value. The caller must not log it or write it anywhere.
     pub(crate) fn reveal(&self) -> &T {
         &self.0
     }

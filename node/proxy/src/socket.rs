@@ -1,9 +1,9 @@
 //! Owns every listening socket of the process: those of TCP ports, and those of UDP ports.
 //!
-//! A port is a fixed set of `SO_REUSEPORT` sockets, one per worker, made once and never grown or shrunk by a shift.
-//! Workers accept through duplicates of these descriptors, so a worker task that dies cannot close a socket: it closes
-//! only when [`PortSockets`] is dropped. The kernel gives a datagram to one of the sockets of its port by a hash of the
-//! addresses of both ends, so all datagrams of a client reach the same worker.
+//! A port is a fixed set of `SO_REUSEPORT` sockets, one per worker, created once and never resized when the generation
+//! changes. Workers accept through duplicates of these descriptors, so a worker task that dies cannot close a socket:
+//! it closes only when [`PortSockets`] is dropped. The kernel assigns a datagram to one of the port's sockets by a hash
+//! of its source and destination addresses, so all datagrams of a client reach the same worker.
 //!
 //! `control` decides which generation serves a port, and when a port may close.
 
@@ -44,17 +44,16 @@ use defer_accept::DeferAccept;
 #[cfg(target_os = "linux")]
 use syn_filter::{drop_syns, lift_hop_limit};
 
-/// Size of the buffers of a UDP socket that has no other, in bytes. The kernel caps it at `net.core.rmem_max` and
-/// `wmem_max`.
+/// Default size of the buffers of a UDP socket, in bytes. The kernel caps it at `net.core.rmem_max` and `wmem_max`.
 const UDP_BUFFER_BYTES: usize = 4 << 20;
 
 /// The listening sockets of one port, in worker order.
 #[derive(Debug)]
 pub(crate) struct PortSockets {
     sockets: Vec<Socket>,
-    /// The line to the process that had the sockets before, on a port with HTTP/3.
+    /// The Unix socket to the old process after a hot restart, on a port with HTTP/3.
     old_process: Option<Socket>,
-    /// Whether another process has the same sockets, and takes what arrives there once this one closes the port.
+    /// Whether another process shares these sockets, and will serve the port after this one closes it.
     is_handed_off: AtomicBool,
     /// Whether [`PortSockets::reject_new_handshakes`] was called.
     drops_syns: AtomicBool,
@@ -71,8 +70,8 @@ impl PortSockets {
         Self::bind_overlapping(key, workers)
     }
 
-    /// Binds a port that this process has already at another address. That address may include this one; each
-    /// connection then goes to the closest match (ip(7)).
+    /// Binds a port number that this process has already bound at another address. That address may be a wildcard that
+    /// covers this one; each connection then goes to the most specific match (ip(7)).
     pub(crate) fn bind_overlapping(key: PortKey, workers: usize) -> io::Result<PortSockets> {
         let sockets = (0..workers.max(1)).map(|_| open(key, true)).collect::<io::Result<_>>()?;
         Ok(PortSockets::new(sockets))
@@ -103,7 +102,7 @@ impl PortSockets {
         self.is_handed_off.load(Relaxed)
     }
 
-    /// Stands for the sockets of a port that gets them later.
+    /// Returns an empty placeholder for a port that receives its sockets later.
     pub(crate) fn placeholder() -> PortSockets {
         PortSockets::new(Vec::new())
     }
@@ -116,13 +115,13 @@ impl PortSockets {
         self.sockets.iter().map(|socket| Ok(socket.try_clone()?.into())).collect()
     }
 
-    /// Returns the address of the first socket, with the port that the kernel chose if 0 was asked for.
+    /// Returns the address of the first socket, with the port that the kernel assigned if port 0 was requested.
     pub(crate) fn local_address(&self) -> io::Result<SocketAddr> {
         let address = self.sockets[0].local_addr()?.as_socket();
         address.ok_or_else(|| io::Error::other("a listening socket has no address"))
     }
 
-    /// Starts to listen, or changes the backlog of sockets that listen already; those keep the connections that wait.
+    /// Starts to listen. On sockets that already listen, changes the backlog and keeps the queued connections.
     pub(crate) fn listen(&self, backlog: u32) -> io::Result<()> {
         let backlog = i32::try_from(backlog).unwrap_or(i32::MAX);
         match self.transport() {
@@ -134,15 +133,15 @@ impl PortSockets {
         }
     }
 
-    /// Sets the options of the listening sockets. Accepted connections inherit them all, which saves the system calls
-    /// for each. A UDP port has only the sizes of the buffers.
+    /// Sets the options of the listening sockets. Accepted connections inherit them all, which saves system calls per
+    /// connection. Only the buffer sizes apply to a UDP port.
     pub(crate) fn set_options(&self, options: &SocketOptions) -> io::Result<()> {
         let transport = self.transport();
         let SocketOptions { backlog: _, nodelay, keepalive, user_timeout, receive_buffer, send_buffer } =
             options;
         for socket in &self.sockets {
             if transport == TransportProtocol::Udp {
-                // One socket has the datagrams of all clients, and the kernel lets its buffers not grow by themselves.
+                // One socket receives the datagrams of all clients, and the kernel does not autotune UDP buffers.
                 let size = |bytes: usize| if bytes == 0 { UDP_BUFFER_BYTES } else { bytes };
                 socket.set_recv_buffer_size(size(*receive_buffer))?;
                 socket.set_send_buffer_size(size(*send_buffer))?;
@@ -162,25 +161,25 @@ impl PortSockets {
         Ok(())
     }
 
-    /// Stops accepting new handshakes; clients that have begun one may finish. New SYNs are dropped, not refused: each
-    /// is sent again after a second (RFC 6298 §2.1) and reaches whoever has the port then.
+    /// Stops accepting new TCP handshakes; those in progress may finish. New SYNs are dropped, not refused: each is
+    /// retransmitted after a second (RFC 6298 §2.1) and reaches whichever process owns the port by then.
     ///
     /// Without this, a connection whose last handshake packet arrives between the last accept and the close would be
-    /// reset after its client was told that it is established.
+    /// reset after its client already considers it established.
     pub(crate) fn reject_new_handshakes(&self) {
         if self.transport() == TransportProtocol::Udp {
-            // There are no handshakes, and clients that are known may go on.
+            // UDP has no handshakes, and existing sessions may continue.
             return;
         }
         self.drops_syns.store(true, SeqCst);
         for socket in &self.sockets {
             if let Err(error) = drop_syns(socket) {
-                tracing::warn!(%error, "closing a port may reset its last connections");
+                tracing::warn!(%error, "failed to drop SYNs on a closing port; connections may be reset");
             }
         }
     }
 
-    /// Removes from an accepted connection what it may have inherited from [`PortSockets::reject_new_handshakes`].
+    /// Clears the minimum TTL that an accepted connection may have inherited after [`PortSockets::reject_new_handshakes`].
     pub(crate) fn prepare_accepted(&self, connection: &TcpStream) {
         if self.drops_syns.load(SeqCst)
             && let Err(error) = lift_hop_limit(&SockRef::from(connection))
@@ -195,19 +194,20 @@ impl PortSockets {
         Ok(self.socket_of(worker)?.try_clone()?.into())
     }
 
-    /// Returns a duplicate of the UDP socket of `worker`, to receive on and to answer from.
+    /// Returns a duplicate of the UDP socket of `worker`, for receiving and replying.
     pub(crate) fn udp_socket(&self, worker: usize) -> io::Result<UdpSocket> {
         Ok(self.socket_of(worker)?.try_clone()?.into())
     }
 
-    /// Returns the way to the process that had the sockets before, and tells that process that this one reads them.
+    /// Returns the channel to the old process of a hot restart, and notifies that process that this one now reads the
+    /// sockets.
     pub(crate) fn connect_old_process(&self) -> Option<OldProcess> {
         Some(OldProcess::attach(self.old_process.as_ref()?.try_clone().ok()?))
     }
 
     fn socket_of(&self, worker: usize) -> io::Result<&Socket> {
         let socket = self.sockets.get(worker % self.sockets.len().max(1));
-        socket.ok_or_else(|| io::Error::other("it has no sockets yet"))
+        socket.ok_or_else(|| io::Error::other("the port has no sockets yet"))
     }
 }
 
@@ -221,9 +221,9 @@ impl From<Vec<OwnedFd>> for PortSockets {
     }
 }
 
-/// Sets the buffer sizes; 0 = the kernel's default. A buffer that was never set is left to the kernel, which lets it
-/// grow. One that was set returns to the size of a fresh socket and stays there. The kernel doubles the value it is
-/// given (socket(7)).
+/// Sets the buffer sizes; 0 = the kernel's default. A buffer that was never set keeps the kernel's autotuning. One that
+/// was set before is reset to the size of a new socket and stays fixed there. The kernel doubles the value it is given
+/// (socket(7)).
 fn set_buffers(socket: &Socket, receive: usize, send: usize) -> io::Result<()> {
     let fresh = open_like(socket)?;
     let (default_receive, default_send) = (fresh.recv_buffer_size()?, fresh.send_buffer_size()?);
@@ -244,8 +244,8 @@ fn open_like(like: &Socket) -> io::Result<Socket> {
     Socket::new(domain, like.r#type()?, None)
 }
 
-/// Drops all datagrams until [`take_datagrams`]: a socket that is only bound would keep them for whoever reads it
-/// first, and by then their senders have given up.
+/// Drops all datagrams until [`take_datagrams`] is called. A socket that is only bound would queue them until the first
+/// read, and by then their senders have timed out.
 #[cfg(target_os = "linux")]
 fn drop_datagrams(socket: &Socket) -> io::Result<()> {
     const RETURN: u16 = 0x06;
@@ -254,7 +254,7 @@ fn drop_datagrams(socket: &Socket) -> io::Result<()> {
 
 #[cfg(target_os = "linux")]
 fn take_datagrams(socket: &Socket) {
-    // An error says that there is no filter, as for a port that has listened before.
+    // An error means that no filter is attached, as on a port that already listens.
     let _none = socket.detach_filter();
 }
 
@@ -276,7 +276,7 @@ fn lift_hop_limit(_: &Socket) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns how long a closing port keeps accepting when the configuration does not say.
+/// Returns how long a closing port keeps accepting connections, unless the configuration overrides it.
 ///
 /// A half-open connection whose SYN came just before the port began to close lives until its last SYN-ACK retry. The first
 /// wait is one second and each further one doubles: 63 s for the default of five `tcp_synack_retries`. One second is added
@@ -354,7 +354,7 @@ mod tests {
     #[test]
     fn binding_a_port_in_use_fails_and_its_owner_is_found() {
         for transport in [TransportProtocol::Tcp, TransportProtocol::Udp] {
-            // The other socket shares its port as well, so only the first bind of `PortSockets::bind` can notice it.
+            // The other socket also has SO_REUSEPORT, so only the first bind of `PortSockets::bind` can detect it.
             let other = open(local(0, transport), true).unwrap();
             if transport == TransportProtocol::Tcp {
                 other.listen(1).unwrap();
@@ -369,7 +369,7 @@ mod tests {
 
     #[test]
     fn a_udp_port_receives_only_once_it_listens_and_each_client_reaches_one_worker() {
-        // A TCP port with the same number is another port.
+        // A TCP port with the same number does not conflict.
         let (_other, sockets) = loop {
             let other = TcpListener::bind("127.0.0.1:0").unwrap();
             let port = other.local_addr().unwrap().port();
@@ -401,7 +401,7 @@ mod tests {
         workers[0].send_to(b"reply", client.local_addr().unwrap()).unwrap();
         let (_, from) = client.recv_from(&mut [0; 9]).unwrap();
         assert_eq!(from, address);
-        // Another process gets the same sockets, and knows what they are.
+        // A process that inherits the sockets can detect their transport protocol.
         assert_eq!(PortSockets::from(sockets.duplicate().unwrap()).transport(), TransportProtocol::Udp);
     }
 
@@ -440,7 +440,7 @@ mod tests {
         assert_eq!(other.tcp_user_timeout().unwrap(), Some(9 * second));
         // The kernel doubles the value it is given (socket(7)).
         assert_eq!((other.recv_buffer_size().unwrap(), other.send_buffer_size().unwrap()), (131_072, 65_536));
-        assert!(with_defaults.tcp_nodelay().unwrap(), "what was there before stays as it is");
+        assert!(with_defaults.tcp_nodelay().unwrap(), "existing connections keep their options");
         sockets.set_options(&SocketOptions::default()).unwrap();
         let restored = accepted();
         assert_eq!((restored.tcp_nodelay().unwrap(), restored.keepalive().unwrap()), (true, false));

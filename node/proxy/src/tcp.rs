@@ -1,10 +1,10 @@
 //! TCP sessions: joins one client connection to one upstream connection, byte for byte.
 //!
-//! A session that one side has closed halfway stays open in the other direction. A reset of either side becomes a reset
-//! of the other, after everything that was sent before it. HTTP tunnels use [`copy_streams`] as well.
+//! A session that one side has half-closed stays open in the other direction. A reset from either side is propagated to
+//! the other, after all data that preceded it. HTTP tunnels use [`copy_streams`] as well.
 //!
-//! Small messages are copied through a buffer: one read, one write. A direction that fills its buffer is bulk, and goes
-//! through a pipe inside the kernel from then on, until little data comes at a time.
+//! Small messages are copied through a buffer: one read, one write. A direction that fills its buffer switches to bulk
+//! mode and uses splice(2) through a pipe, until the reads become small again.
 
 use std::{
     future::{Future, poll_fn},
@@ -65,27 +65,27 @@ use pipe::Pipe;
 use raw_io::clear_readiness;
 use stream::Stream;
 
-/// Smallest splice of a bulk transfer, in bytes; a smaller one ends it. It is half of the full buffer that begins one,
-/// so that a stream in between does not switch at every read.
+/// A splice of fewer bytes than this ends bulk mode. It is half of the full buffer that starts bulk mode, so that a
+/// stream in between does not switch at every read.
 const BULK_BYTES_MIN: usize = crate::worker::buffers::BUFFER_BYTES / 2;
-/// Age from which on a session is worth the four system calls that set its keepalive. It is far below the seconds after
-/// which the first probe is due.
+/// Session age at which TCP keepalive is enabled, so that short sessions save its four system calls. It is far below
+/// the idle time after which the first keepalive probe is due.
 const KEEPALIVE_DELAY: Duration = Duration::from_secs(1);
-/// Number of bytes that one direction moves before other tasks get their turn: about a third of a millisecond.
+/// Number of bytes that one direction copies before it yields to other tasks: about a third of a millisecond.
 const YIELD_AFTER_BYTES: u64 = 1024 * 1024;
 
-/// The facts about a session that had to be learned before it began.
+/// What was read from a connection before its session began.
 pub(crate) struct Preamble {
     pub(crate) timer: Timer,
     pub(crate) client: DownstreamInfo,
-    /// Server name that the client asked for in its TLS hello.
+    /// The server name (SNI) in the client's TLS ClientHello.
     pub(crate) server_name: Option<String>,
-    /// Bytes of the client that were read already.
+    /// Bytes that were already read from the client.
     pub(crate) buffered: Bytes,
 }
 
 /// Serves an accepted connection until it ends.
-#[expect(clippy::manual_async_fn, reason = "that has room for its arguments twice")]
+#[expect(clippy::manual_async_fn, reason = "an async fn would store its arguments twice")]
 pub(crate) fn serve(
     worker: Rc<Worker>,
     config: Rc<WorkerConfig>,
@@ -111,11 +111,11 @@ pub(crate) fn serve(
         admitted.record_connected();
         let header = session.send_proxy.map(|version| proxy_header(&worker, version, &client, None));
         let prefixes = [header.unwrap_or_default(), Bytes::new()];
-        // What the proxy itself sends was not received from the client.
+        // The PROXY header does not count as bytes received from the client.
         let header_len = prefixes[0].len() as u64;
         let endpoint = &session.in_flight.0;
         let deferred = DeferredOptions { keepalive: endpoint.keepalive() };
-        // A socket file has neither of the options.
+        // Neither option applies to a Unix socket.
         let deferred = matches!(endpoint.address, Address::Inet(_)).then_some(deferred);
         let result = match session.upstream {
             Stream::Plain(upstream) => {
@@ -213,7 +213,7 @@ pub(crate) async fn serve_with_preamble(
     }
 }
 
-/// A running session: it keeps a pin on its generation, and nothing that is large.
+/// A running session. It holds a guard of its generation, but no large data.
 struct Session {
     upstream: Stream,
     idle: Duration,
@@ -222,11 +222,11 @@ struct Session {
     _generation: GenerationGuard,
     in_flight: InFlight,
     _upstream_guard: UpstreamGuard,
-    /// Ends the session with the health of its endpoint, if the app asks for that.
+    /// Closes the session when its endpoint is marked down, if the app is configured to do so.
     _health_watch: Option<HealthWatch>,
 }
 
-/// A task that ends a session when its endpoint is found dead. Dropping it ends only the task.
+/// A task that aborts a session when its endpoint is marked down. Dropping it cancels only the task.
 struct HealthWatch(AbortHandle);
 
 impl HealthWatch {
@@ -246,7 +246,7 @@ impl Drop for HealthWatch {
     }
 }
 
-/// An open upstream connection; counted until it is dropped.
+/// Counts an upstream connection as active until it is dropped.
 pub(crate) struct UpstreamGuard(Rc<AppMetrics>);
 
 impl UpstreamGuard {
@@ -284,7 +284,7 @@ async fn connect(
     };
     let pool = pool.map(|pool| &local.pools[pool]);
     let Some(pool) = pool else { return Err(no_target(&local.metrics)) };
-    // Behind a balancer that does not name its clients, all of them would have the same key.
+    // Behind a load balancer that does not forward client addresses, all clients would have the same hash key.
     let is_client = |ip: &IpAddr| !config.shared.trusts(*ip) && !worker.shared.admission.is_balancer(*ip);
     let key = pool.hash_on().and_then(|_hash_on| peer()).filter(is_client).map(hash_key::hash_client_ip);
     let deadline = worker.clock.after(timeouts.connect);
@@ -321,7 +321,7 @@ async fn connect(
     }
 }
 
-/// Waits for an endpoint that has room.
+/// Waits until an endpoint is below its concurrency limit.
 async fn wait_for_capacity(
     worker: &Worker,
     worker_config: &WorkerConfig,
@@ -348,7 +348,7 @@ async fn wait_for_capacity(
     })
 }
 
-/// Writes the PROXY header that tells the endpoint about the client.
+/// Builds the PROXY protocol header that passes the client's address and TLS details to the endpoint.
 pub(crate) fn proxy_header(
     worker: &Worker,
     version: ProxyVersion,
@@ -374,7 +374,7 @@ fn no_target(metrics: &AppMetrics) -> CloseReason {
     CloseReason::NoTarget
 }
 
-/// Options that an upstream socket gets only once its session has lasted [`KEEPALIVE_DELAY`].
+/// Options that are set on an upstream socket only once its session has lasted [`KEEPALIVE_DELAY`].
 struct DeferredOptions {
     keepalive: Option<TcpKeepalive>,
 }
@@ -383,7 +383,7 @@ impl DeferredOptions {
     fn apply(&self, upstream: &TcpStream) {
         let Some(keepalive) = &self.keepalive else { return };
         if let Err(error) = SockRef::from(upstream).set_tcp_keepalive(keepalive) {
-            tracing::debug!(%error, "set keep-alive");
+            tracing::debug!(%error, "failed to set TCP keepalive");
         }
     }
 }
@@ -402,8 +402,8 @@ pub(crate) struct CopyResult {
     pub(crate) bytes_down: u64,
 }
 
-/// Copies both ways until both have ended. `first` are bytes to send before anything is read: to the upstream, and to
-/// the client.
+/// Copies in both directions until both have ended. `prefixes` are sent before anything is read: the first to the
+/// upstream, the second to the client.
 pub(crate) async fn copy_streams(
     worker: &Worker,
     timer: &Timer,
@@ -415,7 +415,7 @@ pub(crate) async fn copy_streams(
     copy_bidirectional(worker, timer, streams, idle, metrics, prefixes, None).await
 }
 
-/// Does the same as [`copy_streams`], and sets `late` options on the upstream socket.
+/// Like [`copy_streams`], but also sets the `deferred` options on the upstream socket when they are due.
 async fn copy_bidirectional(
     worker: &Worker,
     timer: &Timer,
@@ -489,7 +489,7 @@ async fn copy_bidirectional(
     match reason {
         CloseReason::ClientReset => linger::wait_delivered(worker, timer, upstream).await,
         CloseReason::Aborted => linger::wait_delivered(worker, timer, client).await,
-        // The kernel would deliver the rest by itself, but the process must not exit before that.
+        // The kernel would deliver the rest after the close, but the process must not exit before that.
         CloseReason::Done if worker.is_stopping() => {
             linger::wait_delivered(worker, timer, client).await;
             linger::wait_delivered(worker, timer, upstream).await;
@@ -503,7 +503,7 @@ async fn copy_bidirectional(
     CopyResult { reason, bytes_up: written[0], bytes_down: written[1] }
 }
 
-/// The end of a direction that has failed.
+/// The side on which one direction of a copy failed: reading from the source, or writing to the sink.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CopyError {
     Source,
@@ -513,19 +513,19 @@ pub(crate) enum CopyError {
 /// Decides how a session ends, from the state of its two directions.
 #[derive(Default)]
 pub(crate) struct CloseTracker {
-    /// Set once a side accepts no more data. It may have sent something before that.
+    /// Set once a write to one side has failed. Data that this side sent earlier may still have to be forwarded.
     write_failure: Option<CloseReason>,
 }
 
 impl CloseTracker {
-    /// Returns the end of the session; `None` while it goes on. `up` is the direction from the client to the target.
+    /// Returns why the session has ended; `None` while it continues. `up` is the direction from the client to the target.
     pub(crate) fn update(
         &mut self,
         up: Poll<Result<(), CopyError>>,
         down: Poll<Result<(), CopyError>>,
     ) -> Option<CloseReason> {
         match (up, down) {
-            // Everything that this side has sent was passed on.
+            // Everything that this side sent has been forwarded.
             (Poll::Ready(Err(CopyError::Source)), _) => {
                 return Some(self.write_failure.unwrap_or(CloseReason::ClientReset));
             }
@@ -555,14 +555,14 @@ struct Direction<'a> {
     /// Held only while there are bytes in it, or while there may be more to read.
     buffer: Option<Buffer>,
     filled: Range<usize>,
-    /// Held like the buffer. Nothing is read while the buffer, the pipe or `first` have bytes, so only one of them has
-    /// any.
+    /// The splice pipe, held only while in use. Nothing is read while the buffer, the pipe or `prefix` holds bytes, so
+    /// at most one of them is non-empty.
     pipe: Option<Pipe>,
     is_bulk: bool,
     /// Whether the kernel still holds back small writes while data is unacknowledged (Nagle's algorithm, RFC 1122
     /// §4.2.3.4). This does not affect the first write, and many sessions have no other.
     is_nagle_enabled: bool,
-    /// Whether the last write has found the socket full. Until then nobody asks whether it has room.
+    /// Whether the last write found the send buffer full. Write readiness is polled only in that case.
     is_blocked: bool,
     state: DirectionState,
     bytes_written: u64,
@@ -596,7 +596,7 @@ impl<'a> Direction<'a> {
         }
     }
 
-    /// Moves what can be moved. Ready once the source has ended and the target was told so.
+    /// Copies as much as possible. Ready once the source has reached EOF and that has been propagated to the sink.
     fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -611,13 +611,13 @@ impl<'a> Direction<'a> {
                 return Poll::Ready(Ok(()));
             }
             if ready!(self.write(cx, to)).is_err() {
-                // The other direction then ends with a reset, and nothing that looks like a regular end may precede it.
+                // The session then ends with a reset, and no FIN may precede it.
                 self.state = DirectionState::Done;
                 return Poll::Ready(Err(CopyError::Sink));
             }
             if self.state == DirectionState::Draining {
                 self.release_buffers(worker);
-                // The last direction to end leaves this to the close. Nothing is left to be read there, so the close
+                // The last direction to finish skips the shutdown. No unread data is left at that point, so the close
                 // sends a FIN as well.
                 if opposite != DirectionState::Done {
                     SockRef::from(to).shutdown(Shutdown::Write).map_err(|_| CopyError::Sink)?;

@@ -1,9 +1,8 @@
-//! TLS with clients: finds the certificate for the name a client asks for, and reads certificates again when their
-//! files change.
+//! TLS termination: selects the certificate by SNI, and reloads certificates when their files change.
 //!
-//! New certificates count from the next handshake on; running sessions keep what they agreed on. Session tickets are
-//! shared by all workers, and stay good when certificates or generations change. The control side reads the files; a
-//! worker only loads one pointer per handshake.
+//! New certificates apply from the next handshake; established sessions are not affected. Session tickets are shared by
+//! all workers, and stay valid when certificates or generations change. The control thread reads the files; a worker
+//! only loads one pointer per handshake.
 
 use std::{
     net::IpAddr,
@@ -45,13 +44,13 @@ use resolver::{AddressResolver, Resolver};
 pub(crate) struct Tls {
     pub(crate) config: TlsConfig,
     current: ArcSwap<Settings>,
-    /// The id of the current policy, which every request compares.
+    /// The id of the current client certificate policy, which is checked on every request.
     policy_id: AtomicU64,
-    /// The files that were read, and in which state. `None` once the policy comes from another process instead.
+    /// The state of the files at the last load. `None` once the policy comes from another process instead.
     file_stamps: Mutex<Option<Vec<FileStamp>>>,
 }
 
-/// What was loaded from the files of a port.
+/// The server config, certificates and client policy loaded from the TLS files of a port.
 pub(crate) struct Settings {
     server: Arc<ServerConfig>,
     resolver: Arc<Resolver>,
@@ -59,9 +58,9 @@ pub(crate) struct Settings {
 }
 
 impl Tls {
-    /// Reads the files that `config` names. `before`: the same port in an earlier generation, whose tickets stay good.
+    /// Loads the files in `config`. `previous` is the same port in an earlier generation, whose session tickets stay valid.
     pub(crate) fn load(config: &TlsConfig, previous: Option<&Tls>) -> Result<Tls, String> {
-        // Taken before the files are read, so that a change in between is found the next time.
+        // Taken before the files are read, so that a change in between is detected by the next refresh.
         let stamps = files::file_stamps(config);
         let current = Settings::load(config, previous.map(Tls::current).as_deref())?;
         Ok(Tls {
@@ -81,12 +80,13 @@ impl Tls {
         self.policy_id.load(Relaxed)
     }
 
-    /// Returns the certificates that clients get now. `scanned` must be the same for all ports of one survey.
+    /// Returns the certificates currently served to clients. Pass the same `scanned` for all ports of one listing, so
+    /// that each store is read only once.
     pub(crate) fn served(&self, scanned: &mut Vec<Store>) -> Vec<Arc<Entry>> {
         self.current().resolver.served(scanned)
     }
 
-    /// Reads the files again if they have changed. If they are not in order, the old certificates stay.
+    /// Reloads the files if they have changed. If they are invalid, the old certificates stay in use.
     pub(crate) fn refresh(&self) {
         let mut stamps = self.file_stamps.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(stamps) = stamps.as_mut() else { return };
@@ -94,22 +94,22 @@ impl Tls {
         if latest == *stamps {
             return;
         }
-        // Remembered even if the files are not in order, so that a bad file is reported only once.
+        // Stored even if the files are invalid, so that a bad file is reported only once.
         *stamps = latest;
         match Settings::load(&self.config, Some(&self.current())) {
             Ok(current) => {
                 self.publish(current);
                 metrics::certificates_reloaded("ok");
-                tracing::info!("certificates read again");
+                tracing::info!("certificates reloaded");
             }
             Err(error) => {
                 metrics::certificates_reloaded("failed");
-                tracing::error!(error, "certificates not read again: the ones before stay");
+                tracing::error!(error, "failed to reload certificates; keeping the previous ones");
             }
         }
     }
 
-    /// Replaces the client policy with one that does not come from the files, which are not read any more.
+    /// Replaces the client policy with one that does not come from the files, and stops reloading the files.
     pub(crate) fn enforce(&self, source: &Arc<ClientPolicy>) -> Result<(), String> {
         let mut stamps = self.file_stamps.lock().unwrap_or_else(PoisonError::into_inner);
         let previous = self.current();
@@ -153,7 +153,7 @@ impl Settings {
         server.alpn_protocols = alpn(config);
         // The client's ticket holds everything that a resumption needs, so nothing has to be stored here.
         server.session_storage = Arc::new(NoServerSessionStorage {});
-        // A ticket vouches for the verification of its client, so it does not outlast the policy.
+        // A resumed session skips client verification, so tickets must not outlive the policy.
         server.ticketer = match previous.filter(|previous| previous.policy.id == policy.id) {
             Some(previous) => Arc::clone(&previous.server.ticketer),
             None => rustls::crypto::aws_lc_rs::Ticketer::new().map_err(|error| error.to_string())?,
@@ -173,13 +173,13 @@ impl Settings {
     }
 }
 
-/// A port that speaks HTTP/1.1 speaks HTTP/1.0 too, and some clients offer only that.
+/// Returns the ALPN protocols of a port. `http/1.1` implies `http/1.0`, because some clients offer only that.
 fn alpn(config: &TlsConfig) -> Vec<Vec<u8>> {
     let implied = config.alpn.iter().any(|name| name == "http/1.1").then_some("http/1.0");
     config.alpn.iter().map(String::as_str).chain(implied).map(|name| name.as_bytes().to_vec()).collect()
 }
 
-/// The cryptography that all TLS here uses, whatever else the process has installed.
+/// Returns the crypto provider for all TLS in this crate, regardless of the process-wide default.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }

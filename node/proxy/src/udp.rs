@@ -1,15 +1,15 @@
-//! UDP ports: carries datagrams between clients and targets, in sessions.
+//! UDP ports: relays datagrams between clients and targets, in sessions.
 //!
-//! Each session has a socket of its own to its target. So an answer tells by its socket whose it is, and the kernel
-//! tells when nothing listens at the target. What a session is depends on what the app knows of its protocol:
+//! Each session has its own socket, connected to its target. So the socket identifies the session of a response, and
+//! the kernel reports when nothing listens at the target. There are two kinds of sessions:
 //!
-//! - If it says how many datagrams answer one of a client, each datagram is a request of its own. It goes to the
-//!   generation and the target that are chosen at that moment, and the session ends with the last answer.
-//! - Otherwise all datagrams of a client belong to one session. It stays with its generation and its target until
-//!   nothing has moved for a while.
+//! - If the app configures the number of responses per client datagram, each datagram is a separate request. It goes to
+//!   the generation and the target that are chosen at that moment, and the session ends with the last response.
+//! - Otherwise all datagrams of a client belong to one session, which stays on its generation and its target until the
+//!   idle timeout.
 //!
-//! One task per port and worker carries all of them: it takes datagrams of clients in batches, waits for the answers of
-//! all targets at once, and sends those in batches, too.
+//! One task per port and worker handles all sessions: it receives client datagrams in batches, polls the sockets of all
+//! targets at once, and sends the responses in batches, too.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -59,32 +59,32 @@ pub(crate) use batch::Batch;
 use batch::{BATCH, Reply};
 use session::{FlowKey, RetrySession, Session, SessionState};
 
-/// Time between two looks at sessions that may be over. Each look is at a part of them.
+/// Time between two steps of the sweep for idle sessions. Each step checks a part of the sessions.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
-/// Number of looks that reach every session.
+/// Number of sweep steps needed to check every session.
 const SWEEP_STEPS: usize = 10;
 /// How long the socket of a finished request is kept for the client's next one, in milliseconds.
 const IDLE_SOCKET_MILLIS: u64 = 1_000;
-/// Largest number of sockets that are kept so. Clients that use a new port for each request need none of them.
+/// Maximum number of idle sockets kept for reuse. Clients that use a new source port for each request never reuse them.
 const IDLE_SOCKETS_MAX: usize = 256;
-/// Number of sockets with answers that are handled in one go.
+/// Maximum number of readable target sockets handled per poll.
 const EVENTS_PER_POLL: usize = 64;
-/// Number of datagrams of one target that are taken in one go.
+/// Maximum number of datagrams received from one target per system call.
 const RESPONSES_PER_READ: usize = 4;
-/// Largest number of targets that a datagram is sent to, one after the other, because they refuse it.
+/// Maximum number of targets that a datagram is sent to in turn, when they refuse it.
 const TRIES_MAX: usize = 8;
-/// Number of errors that are skipped on one socket in one go. Reading resumes with its next event.
+/// Maximum number of ICMP errors skipped on one socket per event. Reading resumes with its next event.
 const ICMP_ERRORS_MAX: usize = 8;
 
-/// The requests to end a port.
+/// The signals that shut down a UDP port.
 pub(crate) struct ShutdownSignals {
-    /// No new sessions may begin.
+    /// Stops accepting new sessions.
     pub(crate) close: CancellationToken,
-    /// The sessions that are left must end.
+    /// Aborts the remaining sessions.
     pub(crate) abort: CancellationToken,
 }
 
-/// Serves a port until it is asked to close, and until the last of its sessions has ended then.
+/// Serves a UDP port until the close signal, and then until its last session has ended.
 pub(crate) async fn serve(
     worker: Rc<Worker>,
     port: Rc<LocalPort>,
@@ -96,12 +96,12 @@ pub(crate) async fn serve(
     let (mut close_signal, mut abort_signal) =
         (pin!(signals.close.cancelled()), pin!(signals.abort.cancelled()));
     poll_fn(|cx| {
-        // What has arrived until now is still served.
+        // Datagrams that have already arrived are still served.
         relay.relay_datagrams(cx);
         if !relay.is_closing && close_signal.as_mut().poll(cx).is_ready() {
             assert!(!relay.port.inject_panic.take(), "asked to fail");
             relay.is_closing = true;
-            // Another process takes the datagrams of the clients from now on.
+            // After a hot restart, the new process receives the client datagrams from now on.
             relay.is_handed_off = sockets.is_handed_off();
         }
         if relay.is_closing && abort_signal.as_mut().poll(cx).is_ready() {
@@ -119,17 +119,17 @@ struct Relay {
     socket: UdpSocket,
     sessions: Slab<Session>,
     by_flow: HashMap<FlowKey, usize>,
-    /// Number of sessions that have not ended; the others are only sockets that are kept.
+    /// Number of sessions that have not ended; the other entries of `sessions` are idle sockets kept for reuse.
     active_count: usize,
-    /// Number of sessions that take all datagrams of their clients.
+    /// Number of sessions that receive all datagrams of their client, as opposed to per-request sessions.
     per_client_count: usize,
-    /// Sessions that have ended, the oldest first, each with the number of its end.
+    /// Ended sessions whose sockets are kept for reuse, oldest first, each with its close sequence number.
     idle_sockets: VecDeque<(usize, u64)>,
     close_seq: u64,
-    /// Watches the sockets of the sessions; made with the first one.
+    /// Polls the target sockets of all sessions; created with the first session.
     poller: Option<TargetPoller>,
     registry: Option<mio::Registry>,
-    /// Generations that sessions use or have used, so that these can be cut.
+    /// One timer for each generation that sessions use or have used, through which those sessions can be aborted.
     generations: Vec<(u64, Timer)>,
     sweep_timer: Timer,
     sweep_cursor: usize,
@@ -142,7 +142,7 @@ struct TargetPoller {
     events: Events,
 }
 
-/// Answers that lie in the batch and are not sent yet.
+/// Responses that were received into the batch and are not sent yet.
 #[derive(Default)]
 struct Replies {
     pending: Vec<Reply>,
@@ -174,7 +174,7 @@ impl Relay {
         })
     }
 
-    /// Carries what has arrived, up to a batch in each direction before other tasks get their turn.
+    /// Relays pending datagrams, up to one batch in each direction before it yields to other tasks.
     fn relay_datagrams(&mut self, cx: &mut Context<'_>) {
         let mut batch = self.worker.datagrams.take().unwrap_or_default();
         let has_more = [self.relay_requests(cx, &mut batch), self.relay_responses(cx, &mut batch)];
@@ -186,7 +186,7 @@ impl Relay {
         }
     }
 
-    /// Carries datagrams of clients. Returns whether there may be more.
+    /// Relays datagrams from clients to targets. Returns whether there may be more.
     fn relay_requests(&mut self, cx: &mut Context<'_>, batch: &mut Batch) -> bool {
         while !self.is_handed_off && self.socket.poll_recv_ready(cx).is_ready() {
             let receive = || batch.receive(self.socket.as_fd(), 0, BATCH);
@@ -194,7 +194,7 @@ impl Relay {
                 Ok(count) => count,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
                 Err(error) => {
-                    tracing::debug!(port = self.port.listener.port, %error, "receive datagrams");
+                    tracing::debug!(port = self.port.listener.port, %error, "failed to receive datagrams");
                     return true;
                 }
             };
@@ -225,11 +225,11 @@ impl Relay {
         }
     }
 
-    /// Finds or begins the session of a datagram, and sends the datagram there. `again` is what is left of a session
-    /// whose target has refused the same datagram.
+    /// Finds or starts the session of a datagram, and sends the datagram to its target. `retry` is the state of a
+    /// session whose target has refused the same datagram.
     fn start_session(&mut self, flow: FlowKey, bytes: &[u8], segment: usize, retry: Option<RetrySession>) {
         let worker = Rc::clone(&self.worker);
-        // A port listens only once a generation serves it, and closes before that is taken away.
+        // A port listens only once a generation serves it, and closes before that generation is removed.
         let Some(binding) = self.port.first() else { return };
         let config = binding.choose(&worker, listener_filters::peer_split_key(&worker, flow.client));
         let (local, client) = (&config.local, flow.client.ip());
@@ -266,8 +266,8 @@ impl Relay {
             let id = match existing.map_or_else(|| self.open(flow, &endpoint.address), Ok) {
                 Ok(id) => id,
                 Err(error) => {
-                    // There is no way to the target, or there are no free descriptors.
-                    tracing::debug!(endpoint = %endpoint.address, %error, "open a socket to a target");
+                    // There is no route to the target, or the process is out of file descriptors.
+                    tracing::debug!(endpoint = %endpoint.address, %error, "failed to open a socket to a target");
                     picked.report(&worker, Outcome::Failed);
                     endpoint.app_metrics.connects_failed.inc();
                     retry.tried.push(endpoint.address.clone());
@@ -290,7 +290,7 @@ impl Relay {
         }
     }
 
-    /// Ends an attempt for which no target is left.
+    /// Drops a datagram for which no target is left, and records it in the metrics and the access log.
     fn reject(
         &mut self,
         binding: &LocalBinding,
@@ -303,7 +303,7 @@ impl Relay {
         let Some(mut admitted) = admitted else { return };
         match pick_error {
             PickError::NoEndpoint => config.local.metrics.rejected_no_target.inc(),
-            // A datagram does not wait until a target has room: its sender sends it again.
+            // Datagrams are not queued until a target has capacity: the sender retransmits them.
             PickError::AtCapacity => {
                 self.worker.limit_metrics.target_hard.inc();
                 config.local.metrics.rejected_limit.inc();
@@ -333,7 +333,7 @@ impl Relay {
         }
     }
 
-    /// Opens the socket of a session, and returns the number of the session.
+    /// Opens the socket of a session, and returns the session id.
     fn open(&mut self, flow: FlowKey, target: &crate::accept::address::Address) -> io::Result<usize> {
         let address = target.inet().ok_or(io::ErrorKind::Unsupported)?;
         let socket =
@@ -345,7 +345,7 @@ impl Relay {
         }
         let mut socket = mio::net::UdpSocket::from_std(socket.into());
         self.ensure_poller()?;
-        let registry = self.registry.as_ref().expect("it was made a line ago");
+        let registry = self.registry.as_ref().expect("the registry was just created");
         let entry = self.sessions.vacant_entry();
         let id = entry.key();
         registry.register(&mut socket, Token(id), mio::Interest::READABLE)?;
@@ -394,7 +394,7 @@ impl Relay {
         }
     }
 
-    /// Carries answers of targets. Returns whether there may be more.
+    /// Relays responses from targets to clients. Returns whether there may be more.
     fn relay_responses(&mut self, cx: &mut Context<'_>, batch: &mut Batch) -> bool {
         let Some(mut poller) = self.poller.take() else { return false };
         let TargetPoller { poll, events } = &mut poller;
@@ -402,7 +402,7 @@ impl Relay {
         let has_more = loop {
             let Poll::Ready(Ok(mut ready)) = poll.poll_read_ready_mut(cx) else { break false };
             if let Err(error) = ready.get_inner_mut().poll(events, Some(Duration::ZERO)) {
-                tracing::warn!(%error, "look for answers of targets");
+                tracing::warn!(%error, "failed to poll the UDP target sockets");
                 break true;
             }
             let count = events.iter().count();
@@ -419,7 +419,7 @@ impl Relay {
         has_more
     }
 
-    /// Takes everything that the target of a session has sent.
+    /// Receives all pending datagrams from the target of a session.
     fn receive_responses(&mut self, id: usize, batch: &mut Batch, replies: &mut Replies) {
         let mut errors = 0;
         loop {
@@ -476,8 +476,8 @@ impl Relay {
         replies.next_slot = 0;
     }
 
-    /// Handles the news that nothing listens at the target of a session. `bytes` were not sent because of that; empty:
-    /// the news came by itself. What the client has sent and nobody has answered goes to another target.
+    /// Handles an ICMP "port unreachable" from the target of a session. `bytes` is the datagram whose send failed, or
+    /// empty if a read reported the error. A client datagram that has had no response is retried on another target.
     fn handle_port_unreachable(&mut self, id: usize, bytes: &[u8], segment: usize) {
         let session = self.remove(id);
         let Some(state) = session.state else { return };
@@ -492,7 +492,7 @@ impl Relay {
                 self.start_session(flow, bytes, segment, Some(retry));
             }
             Some(retry) => retry.fail(),
-            // The session had a target, and has lost it: what the client sends now begins another one.
+            // An established session has lost its target: this datagram starts a new session.
             None if !bytes.is_empty() => self.forward(flow, bytes, segment),
             None => {}
         }
@@ -522,7 +522,7 @@ impl Relay {
         }
     }
 
-    /// Removes a session with its socket. The kernel stops watching a socket that is closed.
+    /// Removes a session and closes its socket, which also removes it from the epoll set.
     fn remove(&mut self, id: usize) -> Session {
         let session = self.sessions.remove(id);
         self.by_flow.remove(&session.flow);
@@ -539,7 +539,7 @@ impl Relay {
         matching.into_iter().for_each(|id| self.close_session(id, CloseReason::Cut));
     }
 
-    /// Makes sure that a cut of this generation is heard.
+    /// Registers a timer for this generation, so that the relay is notified when its sessions must be aborted.
     fn watch_generation(&mut self, generation: u64) {
         if self.generations.iter().all(|(existing, _)| *existing != generation) {
             let timer = self.worker.clock.timer();
@@ -548,7 +548,7 @@ impl Relay {
         }
     }
 
-    /// Ends the sessions of generations that are cut, and those in which nothing has moved for too long.
+    /// Closes the sessions of force-closed generations, and those that have reached the idle timeout.
     fn poll_timers(&mut self, cx: &mut Context<'_>) {
         let worker = Rc::clone(&self.worker);
         let mut cut = Vec::new();
@@ -561,7 +561,7 @@ impl Relay {
         while let Poll::Ready(expired) = worker.clock.poll_expired(&self.sweep_timer, cx) {
             match expired {
                 Expiry::Deadline => self.sweep(),
-                // A cut is for good, and the next sessions need a timer.
+                // An aborted timer cannot be reused, and later sessions need one.
                 Expiry::Aborted => self.sweep_timer = worker.clock.timer(),
             }
             let next = if self.sessions.is_empty() { NEVER } else { worker.clock.after(SWEEP_INTERVAL) };
@@ -569,7 +569,7 @@ impl Relay {
         }
     }
 
-    /// Looks at the next part of the sessions.
+    /// Checks the next part of the sessions for idle timeouts.
     fn sweep(&mut self) {
         let now = self.worker.clock.now();
         let step = self.sessions.capacity() / SWEEP_STEPS + 1;
@@ -589,7 +589,7 @@ impl Relay {
         self.sweep_cursor += step;
         if self.sweep_cursor >= self.sessions.capacity() {
             self.sweep_cursor = 0;
-            // A generation that nobody uses here any more needs no timer.
+            // A generation that no session uses any more needs no timer.
             let sessions = &self.sessions;
             let uses = |uid: u64| {
                 sessions.iter().any(|(_, candidate)| {

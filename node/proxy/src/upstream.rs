@@ -1,8 +1,8 @@
-//! A pool of an app: resolves its targets to endpoints, checks them, and publishes the set of endpoints that may be
-//! chosen to the workers.
+//! A pool of an app: resolves its targets to endpoints, health-checks them, and publishes the set of available
+//! endpoints to the workers.
 //!
-//! Everything here runs on the control runtime and hands immutable sets to the workers. What a worker keeps for itself
-//! (pending counts, idle connections) is in `pool`.
+//! Everything here runs on the control runtime and hands immutable sets to the workers. The per-worker state (pending
+//! counts, idle connections) is in `pool`.
 
 use std::{
     any::Any,
@@ -57,17 +57,17 @@ pub struct EndpointSet {
     /// Indexes of endpoints that could serve as well but are held back: backups, and endpoints in other zones. They are
     /// for retries that have tried everything in `available`.
     pub reserve: Vec<u32>,
-    /// The effective weights of the available endpoints, laid out for the strategies.
+    /// The cumulative effective weights of the available endpoints, for weighted picks.
     weighted_index: weighted_index::WeightedIndex,
     layout: Option<Arc<dyn Any + Send + Sync>>,
     version: u64,
-    /// Whether an endpoint has a half-open circuit, so that a pick must ask whether it may try that endpoint.
+    /// Whether any endpoint has a half-open circuit breaker, so that a pick must check whether it may try that endpoint.
     pub(crate) has_half_open: bool,
-    /// Whether a host has addresses of both families.
+    /// Whether any host has both IPv4 and IPv6 addresses.
     pub(crate) has_dual_stack: bool,
 }
 
-/// One address that a target stands for.
+/// One resolved address of a target.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
     pub address: Address,
@@ -75,13 +75,13 @@ pub struct Endpoint {
     pub target: Arc<str>,
     /// Share of the traffic, relative to the other endpoints; 0 = none.
     pub weight: u32,
-    /// Counts of what happens at the endpoint; `None` if nothing is counted.
+    /// Request outcomes at the endpoint; `None` if they are not tracked.
     pub(crate) stats: Option<Arc<EndpointStats>>,
-    /// Whether the endpoint's circuit is half open.
+    /// Whether the endpoint's circuit breaker is half-open.
     pub(crate) is_half_open: bool,
-    /// Number of the host within its target, if the host has addresses of both families.
+    /// Index of the host within its target, if the host has both IPv4 and IPv6 addresses.
     pub(crate) dual_stack: Option<u16>,
-    /// Cancelled when the checks take the endpoint out, for the sessions that end then; `None`: they go on.
+    /// Cancelled when health checks mark the endpoint down, which closes its sessions; `None` if sessions stay open.
     pub(crate) down_token: Option<Arc<CancellationToken>>,
 }
 
@@ -131,8 +131,7 @@ impl EndpointSet {
         self
     }
 
-    /// Takes over the lookup data of another set, which depends only on the endpoints and on which of them are
-    /// available.
+    /// Reuses the lookup data of another set. That data depends only on the endpoints and on which of them are available.
     fn with_layout_of(mut self, other: &Self) -> Self {
         self.layout.clone_from(&other.layout);
         self
@@ -143,7 +142,7 @@ impl EndpointSet {
         self.layout.as_ref()?.downcast_ref()
     }
 
-    /// Returns a number that no other set in the process has, for strategies that keep something per set.
+    /// Returns a process-wide unique id of this set, for strategies that cache state per set.
     pub fn version(&self) -> u64 {
         self.version
     }
@@ -156,7 +155,7 @@ impl EndpointSet {
 }
 
 impl Endpoint {
-    /// Returns an endpoint that nothing is known about yet. `target` is the target as the user wrote it.
+    /// Creates an endpoint without health state or stats. `target` is the target as the user wrote it.
     pub fn new(address: impl Into<Address>, target: impl Into<Arc<str>>, weight: u32) -> Self {
         Self {
             address: address.into(),
@@ -169,7 +168,7 @@ impl Endpoint {
         }
     }
 
-    /// Returns a number that is the same on every node, for strategies that hash.
+    /// Returns a hash of the address, which is the same on every node, for hashing strategies.
     pub fn identity(&self) -> u64 {
         hash_key::hash(self.address.to_string().as_bytes())
     }
@@ -191,7 +190,8 @@ pub enum Resolution {
     /// The name has not been looked up yet.
     Pending,
     Resolved,
-    /// The reason why the last lookup failed. `endpoints` still holds the last good answer while that is not too old.
+    /// The error of the last DNS lookup. The status still lists the endpoints of the last successful lookup, unless
+    /// that is too old.
     Failed(String),
 }
 
@@ -203,11 +203,11 @@ pub struct EndpointStatus {
     pub available: Option<bool>,
     /// The reason why the last check failed; `None` after a check that passed.
     pub last_error: Option<String>,
-    /// Whether the endpoint is taken out for a while because of failures in a row, whatever its checks say.
+    /// Whether the endpoint is temporarily ejected after consecutive failures, regardless of its health checks.
     pub ejected: bool,
 }
 
-/// The app and pool that endpoints belong to, and the location of the proxy.
+/// The app and pool that endpoints belong to, and the zone and worker count of the proxy.
 #[derive(Clone, Copy, Debug)]
 pub struct PoolContext<'a> {
     pub app: &'a str,
@@ -217,11 +217,11 @@ pub struct PoolContext<'a> {
     pub workers: usize,
 }
 
-/// Weights that replace those of the configuration, by the target as the user wrote it or by the address of one of its
+/// Overrides of the configured weights, keyed by the target as the user wrote it or by the address of one of its
 /// endpoints; 0 = no new sessions and requests.
 pub type Weights = BTreeMap<String, u32>;
 
-/// Function that is called when endpoints have changed, with what happened to which of them in words.
+/// Callback for endpoint changes. It receives human-readable messages that describe them.
 pub(crate) type OnChange = dyn Fn(&[String]) + Send + Sync;
 
 /// The control side of one pool, with the data that it publishes.
@@ -233,7 +233,7 @@ pub struct Upstream {
     weights: ArcSwap<Weights>,
     /// Wakes the task after a change of `weights`.
     weights_changed: Notify,
-    /// Whether there is no task, because the endpoints can never change.
+    /// Whether the endpoints can never change, in which case the pool has no task.
     is_static: AtomicBool,
     exclusions: Exclusions,
 }
@@ -241,7 +241,7 @@ pub struct Upstream {
 /// Decides which addresses a pool must not use.
 #[derive(Default)]
 pub(crate) struct Exclusions {
-    /// Where the app itself listens: an endpoint there would only get its own connections back.
+    /// The app's own listen addresses: an endpoint at one of them would create a forwarding loop.
     pub(crate) listen_addresses: Vec<SocketAddr>,
     pub(crate) membership: Arc<Membership>,
 }
@@ -275,9 +275,9 @@ impl Upstream {
         )
     }
 
-    /// Starts the pool with a resolver; `None` = the resolver of this runtime. `changed` is also told, in words, what
-    /// happened to which endpoint.
-    #[allow(clippy::too_many_arguments, reason = "a pool begins with all of them")]
+    /// Starts the pool with a resolver; `None` = the resolver of this runtime. `changed` also receives messages that
+    /// describe the endpoint changes.
+    #[allow(clippy::too_many_arguments, reason = "all of them are needed to start a pool")]
     pub(crate) fn start_with(
         resolver: Option<Arc<Resolver>>,
         pool: &PoolConfig,
@@ -308,7 +308,7 @@ impl Upstream {
         upstream
     }
 
-    /// Replaces weights of targets while the pool runs. Sessions and requests that have begun go on.
+    /// Overrides target weights while the pool runs. Sessions and requests in progress are not affected.
     pub(crate) fn set_weights(
         self: &Arc<Self>,
         weights: &Arc<Weights>,
@@ -318,13 +318,13 @@ impl Upstream {
     ) {
         self.weights.store(Arc::clone(weights));
         match self.is_static.load(Relaxed) {
-            // No task follows the pool. A new keeper finds the same endpoints and publishes them.
+            // The pool has no running task. Constructing a new one finds the same endpoints and publishes them.
             true => drop(PoolTask::new(Arc::clone(self), context, pool, layout, None)),
             false => self.weights_changed.notify_one(),
         }
     }
 
-    /// Where the app itself listens, as far as it was told.
+    /// Returns the app's own listen addresses, if they were passed when the pool was started.
     pub(crate) fn listen_addresses(&self) -> &[SocketAddr] {
         &self.exclusions.listen_addresses
     }
@@ -333,7 +333,7 @@ impl Upstream {
     fn is_own_listener(&self, address: &Address) -> bool {
         let Some(to) = address.inet() else { return false };
         let is_match = |listen: &SocketAddr| {
-            // `::` takes IPv4 as well, and `0.0.0.0` nothing else.
+            // `::` also accepts IPv4, while `0.0.0.0` accepts only IPv4.
             let is_wildcard = listen.ip().is_unspecified() && (listen.is_ipv6() || to.is_ipv4());
             listen.port() == to.port() && (listen.ip() == to.ip() || is_wildcard && is_local_address(to.ip()))
         };
@@ -345,7 +345,7 @@ impl Upstream {
         address.inet().is_some_and(|to| !self.exclusions.membership.may_connect_to(to.ip()))
     }
 
-    /// Returns the settings of the checks that depend on files.
+    /// Returns the transport of the health checks, whose TLS files may need to be reloaded.
     pub(crate) fn transport(&self) -> Option<&Arc<UpstreamTransport>> {
         self.transport.as_ref()
     }
@@ -361,8 +361,9 @@ impl Upstream {
     }
 }
 
-/// Whether an address is one of this machine. Its own addresses it reaches from there; connecting a UDP socket only looks
-/// up the way. A bind would tell it as well, but not where `ip_nonlocal_bind` is set, as on many balancers.
+/// Whether an address belongs to this machine, which is the case if the route to it has the same address as its source.
+/// Connecting a UDP socket only looks up the route. A test bind would not work where `ip_nonlocal_bind` is set, as on
+/// many load balancers.
 fn is_local_address(ip: IpAddr) -> bool {
     let any =
         if ip.is_ipv6() { IpAddr::V6(Ipv6Addr::UNSPECIFIED) } else { IpAddr::V4(Ipv4Addr::UNSPECIFIED) };

@@ -1,7 +1,7 @@
-//! A worker: a traffic thread with one single-threaded runtime and everything it needs for itself.
+//! A worker: a traffic thread with its own single-threaded runtime and thread-local state.
 //!
-//! Data that several workers use is in [`WorkerShared`], and is touched per connection or per tick, never per request.
-//! [`WorkerCommand`]s tell the worker what to listen on; it decides nothing itself.
+//! Data that several workers use is in [`WorkerShared`], and is accessed per connection or per tick, never per request.
+//! The control plane drives the worker with [`WorkerCommand`]s; the worker makes no decisions itself.
 
 use std::{
     cell::{Cell, RefCell},
@@ -71,40 +71,40 @@ pub(crate) mod time_slice;
 pub(crate) mod watchdog;
 pub(crate) mod window_budget;
 
-/// Largest number of commands that may wait for one worker: several for each of the 65,536 possible ports. A full queue
-/// means that the thread has not run for long, which the watchdog has reported by then.
+/// Capacity of a worker's command queue: several commands for each of the 65,536 possible ports. A full queue means
+/// that the thread has been stalled for a long time, which the watchdog has reported by then.
 const COMMANDS_MAX: usize = 1 << 18;
-/// Pause between two lines of the log about requests that go in circles: there may be thousands of them in a second.
+/// Minimum interval between log lines about forwarding loops, of which there may be thousands per second.
 const LOOP_LOG_INTERVAL: Duration = Duration::from_secs(1);
-/// Pause between two rounds of upkeep: metrics, idle connections, leftovers.
+/// Interval between maintenance passes, which flush metrics, close idle connections and free unused state.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a connection that was asked to close may be idle before it is closed. A client that is in the middle of a
-/// page can thus be told by a response instead.
+/// Idle timeout of a connection that is being drained. A client in the middle of a page load thus receives the close
+/// signal with a response instead.
 const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A command from the control side to a worker.
+/// A command from the control plane to a worker.
 pub(crate) enum WorkerCommand {
     /// Accept connections on a port from now on.
     Listen { listener: Arc<ListenerState>, sockets: Arc<PortSockets> },
-    /// Accept what is left in the backlog, release the socket, and then answer.
+    /// Accept what is left in the backlog, release the socket, and then signal `done`.
     Close { listener_id: u64, done: oneshot::Sender<()> },
     /// Start the filters of an app that serves a port.
     StartFilters { listener_id: u64, binding: Arc<PortBinding> },
-    /// End the sessions of a closing UDP port.
+    /// Abort the sessions of a closing UDP port.
     AbortUdpSessions { listener_id: u64 },
-    /// End everything that still uses a generation.
+    /// Abort all connections and requests that still use a generation.
     AbortGeneration { generation: u64 },
-    /// Ask clients to close their connections, spread over this time; `None` = stop asking.
+    /// Drain client connections gracefully, spread over this period; `None` = stop draining.
     Drain { period: Option<Duration> },
-    /// The node is stopping: wake every waiting task, so that it takes that into account.
+    /// The node is shutting down: wake every waiting task, so that it rechecks its state.
     Stop,
-    /// End all connections.
+    /// Abort all connections.
     AbortAll,
-    /// End the thread.
+    /// Exit the thread.
     Exit,
-    /// Open connections of a pool in advance, for as long as the pool runs.
+    /// Preconnect to the endpoints of a pool, for as long as the pool runs.
     Preconnect { pool: sync::Weak<RunningPool> },
-    /// Return the slots that this worker accepts connections for.
+    /// Reply with the ids of the listeners on which this worker accepts connections.
     ListListeners { reply: oneshot::Sender<Vec<u64>> },
     /// Block the thread; for tests of the watchdog.
     Stall { time: Duration },
@@ -112,7 +112,7 @@ pub(crate) enum WorkerCommand {
     InjectAcceptPanic { listener_id: u64 },
 }
 
-/// Data that all workers and the control side share.
+/// Data that all workers and the control plane share.
 pub(crate) struct WorkerShared {
     pub(crate) strategies: Strategies,
     pub(crate) layers: Layers,
@@ -127,7 +127,7 @@ pub(crate) struct WorkerShared {
     pub(crate) listener_restarts: AtomicU64,
     pub(crate) request_counts: RequestCounts,
     pub(crate) acme_challenges: acme_challenge::ChallengeStore,
-    /// Made for the first port with HTTP/3.
+    /// QUIC state common to all ports, created for the first port with HTTP/3.
     pub(crate) quic: OnceLock<quic::QuicShared>,
     /// See [`crate::Proxy::set_reset_secret`].
     pub(crate) reset_secret: OnceLock<Secret<[u8; 32]>>,
@@ -164,7 +164,7 @@ impl RequestCounts {
         Arc::clone(self.apps().entry(Arc::clone(app)).or_default())
     }
 
-    /// Returns the numbers of all apps that had a client here. Apps that are gone are forgotten.
+    /// Returns the counts of all apps that have had a client on this node, and removes those of deleted apps.
     pub(crate) fn counts(&self, app_exists: impl Fn(&str) -> bool) -> Vec<(Arc<str>, u64)> {
         let mut apps = self.apps();
         apps.retain(|app, count| Arc::strong_count(count) > 1 || app_exists(app));
@@ -176,7 +176,8 @@ impl RequestCounts {
     }
 }
 
-/// A period in which clients are asked to close: its start by the worker's clock, and its length, both in milliseconds.
+/// The period over which client connections are drained: its start by the worker's clock, and its length, both in
+/// milliseconds.
 #[derive(Clone, Copy)]
 struct DrainWindow {
     since: u64,
@@ -191,11 +192,11 @@ pub(crate) struct Worker {
     pub(crate) buffers: Rc<ReadBufferPool>,
     pub(crate) write_buffers: Rc<WriteBufferPool>,
     pub(crate) pipes: PipePool,
-    /// Room for the datagrams of all UDP ports; made when the first one arrives.
+    /// Receive buffers for the datagrams of all UDP ports; allocated when the first datagram arrives.
     #[cfg(target_os = "linux")]
     pub(crate) datagrams: Cell<Option<Box<crate::udp::Batch>>>,
     pub(crate) request_buffers: ObjectPool<RequestBuffers>,
-    /// Heads for responses in HTTP/2, which are read before their requests ask for them.
+    /// Pooled heads for HTTP/2 responses, which are decoded before their requests poll for them.
     pub(crate) heads: Rc<ObjectPool<Head>>,
     pub(crate) date: CachedDate,
     pub(crate) mirrors: MirrorLimiter,
@@ -203,9 +204,9 @@ pub(crate) struct Worker {
     pub(crate) preconnector: Preconnector,
     pub(crate) log: Rc<log::WorkerLog>,
     pub(crate) limit_metrics: Rc<LimitMetrics>,
-    /// Number of sessions and requests that wait for a target which refuses connections.
+    /// Number of sessions and requests that are backing off because every endpoint refuses connections.
     pub(crate) connect_retries_waiting: Cell<usize>,
-    /// When the log may next say that requests go in circles, by the worker's clock.
+    /// Earliest time at which the next forwarding loop warning may be logged, by the worker's clock.
     loop_log_at: Cell<u64>,
     pub(crate) registry: Registry,
     drain_window: Cell<Option<DrainWindow>>,
@@ -225,7 +226,7 @@ struct LocalApp {
     endpoints: LocalEndpoints,
 }
 
-/// Lists of all apps, generations, ports and tenants that this worker has served, for regular upkeep.
+/// The apps, generations, ports, port bindings and TLS clients that this worker has served, for periodic maintenance.
 #[derive(Default)]
 pub(crate) struct SweepLists {
     apps: SweepList<Arc<str>>,
@@ -235,20 +236,20 @@ pub(crate) struct SweepLists {
     pub(crate) tls_clients: SweepList<Weak<TlsClient>>,
 }
 
-/// The control side's handle of a worker.
+/// The control plane's handle to a worker.
 pub(crate) struct WorkerHandle {
     pub(crate) commands: mpsc::Sender<WorkerCommand>,
     pub(crate) thread: thread::JoinHandle<()>,
     pub(crate) runtime: RuntimeMetrics,
 }
 
-/// Starts the thread of one worker. It ends when told to, or when its handle is gone.
+/// Spawns the thread of one worker. It exits on `WorkerCommand::Exit`, or when its handle is dropped.
 pub(crate) fn start(index: usize, shared: Arc<WorkerShared>) -> io::Result<WorkerHandle> {
     let (commands, inbox) = mpsc::channel(COMMANDS_MAX);
     let (started, starting) = std::sync::mpsc::sync_channel(1);
     let thread = thread::Builder::new().name(format!("proxy-{index}")).spawn(move || {
         time_slice::shorten();
-        // The runtime cannot leave the thread that it was made on.
+        // A local runtime must stay on the thread that created it.
         let runtime = Builder::new_current_thread().enable_all().build_local(LocalOptions::default());
         let runtime = match runtime {
             Ok(runtime) => runtime,
@@ -272,8 +273,7 @@ async fn run(worker: Rc<Worker>, mut inbox: mpsc::Receiver<WorkerCommand>) {
     tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut maintenance = pin!(run_maintenance(&worker));
     loop {
-        // `recv`, `tick` and `ended` are cancel-safe: each returns what it has or nothing. `upkeep` goes on where it
-        // was.
+        // `recv`, `tick` and `ended` are cancel-safe. `maintenance` is pinned outside the loop and resumes where it was.
         tokio::select! {
             command = inbox.recv() => match command {
                 Some(WorkerCommand::Listen { listener, sockets }) => {
@@ -302,7 +302,7 @@ async fn run(worker: Rc<Worker>, mut inbox: mpsc::Receiver<WorkerCommand>) {
                     worker.clock.abort_all();
                 }
                 Some(WorkerCommand::InjectAcceptPanic { listener_id: listener }) => listeners.inject_failure(listener),
-                // The answer is not needed any more if the audit has given up.
+                // The receiver is gone if the caller has timed out.
                 Some(WorkerCommand::ListListeners { reply }) => drop(reply.send(listeners.listener_ids())),
                 Some(WorkerCommand::Stall { time }) => stall(time),
                 Some(WorkerCommand::Exit) | None => break,
@@ -316,7 +316,7 @@ async fn run(worker: Rc<Worker>, mut inbox: mpsc::Receiver<WorkerCommand>) {
     worker.log.flush();
 }
 
-/// Runs the regular upkeep, in rounds, for as long as the worker lives; see [`SweepList`].
+/// Runs periodic maintenance for the lifetime of the worker; see [`SweepList`].
 async fn run_maintenance(worker: &Rc<Worker>) {
     let mut interval = tokio::time::interval(MAINTENANCE_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -330,11 +330,11 @@ async fn run_maintenance(worker: &Rc<Worker>) {
 }
 
 impl Worker {
-    /// Writes to the log that requests of an app come back to it.
+    /// Logs a rate-limited warning that an app's requests are in a forwarding loop.
     pub(crate) fn warn_of_loop(&self, app: &str) {
         if self.clock.now() >= self.loop_log_at.get() {
             self.loop_log_at.set(self.clock.after(LOOP_LOG_INTERVAL));
-            tracing::warn!(app, "requests go in circles: a target of the app leads back to it");
+            tracing::warn!(app, "forwarding loop detected: a target of the app points back to the app");
         }
     }
 
@@ -370,8 +370,8 @@ impl Worker {
         }
     }
 
-    /// Returns 64 random bits for choices such as that of an endpoint. They are not fit for secrets (xorshift64*,
-    /// Marsaglia 2003).
+    /// Returns 64 random bits for decisions such as picking an endpoint. They are not cryptographically secure
+    /// (xorshift64*, Marsaglia 2003).
     pub(crate) fn random(&self) -> u64 {
         let mut x = self.random.get();
         x ^= x >> 12;
@@ -381,7 +381,7 @@ impl Worker {
         x.wrapping_mul(0x2545_F491_4F6C_DD1D)
     }
 
-    /// Whether a connection should be asked to close by now. `lot` is its random place in the order, 0 to 65535.
+    /// Whether a connection should be drained by now. `drain_order` is its random position in the drain period, 0 to 65535.
     pub(crate) fn should_drain(&self, drain_order: u16) -> bool {
         let due = |window: DrainWindow| {
             let after = window.period.saturating_mul(u64::from(drain_order)) >> 16;
@@ -390,7 +390,7 @@ impl Worker {
         self.is_stopping() || self.drain_window.get().is_some_and(due)
     }
 
-    /// Returns how long a connection that is asked to close may be idle.
+    /// Returns the idle timeout of a connection that is being drained.
     pub(crate) fn drain_idle_timeout(&self) -> Duration {
         self.shutdown_idle_timeout().unwrap_or(DRAIN_IDLE_TIMEOUT)
     }
@@ -431,8 +431,8 @@ impl Worker {
         })
     }
 
-    /// Makes the local view of a port, and registers it for upkeep, so that an unused port keeps no old generation
-    /// alive.
+    /// Creates the worker-local state of a port, and registers it for maintenance, so that an unused port does not keep
+    /// an old generation alive.
     pub(crate) fn port(&self, listener: Arc<ListenerState>) -> Rc<LocalPort> {
         let port = Rc::new(LocalPort::new(listener, Rc::clone(&self.sweep_lists.bindings)));
         self.sweep_lists.ports.push(Rc::downgrade(&port));
@@ -503,7 +503,7 @@ impl Worker {
     }
 
     async fn maintain(self: &Rc<Self>) {
-        // Idle connections are woken, because the turn of some to close has come since the last round.
+        // Wake idle connections, because some have become due for draining since the last pass.
         if let Some(DrainWindow { since, period }) = self.drain_window.get()
             && self.clock.now()
                 <= since.saturating_add(period).saturating_add(millis(MAINTENANCE_INTERVAL * 2))
@@ -533,7 +533,7 @@ impl Worker {
         self.sweep_lists.apps.sweep(|app| self.sweep_app(app)).await;
     }
 
-    /// Returns false, and forgets the generation, if nothing uses it any more.
+    /// Removes the generation if it is no longer used. Returns whether it is still in use.
     fn sweep_generation(&self, uid: u64) -> bool {
         let mut generations = self.generations.borrow_mut();
         let is_used = generations.get(&uid).is_some_and(|local| local.strong_count() > 0);
@@ -543,8 +543,8 @@ impl Worker {
         is_used
     }
 
-    /// Closes connections that have been idle for too long. Returns false, and forgets the app, if nothing uses it any
-    /// more.
+    /// Closes the app's upstream connections that have been idle for too long, and removes the app if it is no longer
+    /// used. Returns whether it is still in use.
     fn sweep_app(&self, app: &Arc<str>) -> bool {
         let mut apps = self.apps.borrow_mut();
         let Some(existing) = apps.get_mut(app) else { return false };
@@ -557,12 +557,12 @@ impl Worker {
     }
 }
 
-#[allow(clippy::disallowed_methods, reason = "it is asked to be the thread that does what none may do")]
+#[allow(clippy::disallowed_methods, reason = "this test hook blocks the worker thread on purpose")]
 fn stall(time: Duration) {
     thread::sleep(time);
 }
 
-/// Returns a seed that differs between workers and between starts. It is never 0, as the generator would stay there.
+/// Returns a seed that differs between workers and between starts. It is never 0, which is a fixed point of xorshift.
 fn random_seed(index: usize) -> u64 {
     use std::hash::{BuildHasher, RandomState};
     RandomState::new().hash_one(index) | 1

@@ -1,4 +1,4 @@
-//! Runs the examples as they are, as processes, against real origins.
+//! Runs the unmodified examples as processes, against real origins.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -35,7 +35,7 @@ use tokio::{
 
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// An origin that answers everything with its name, until dropped.
+/// An origin that responds to every request with its name, until it is dropped.
 struct Origin {
     address: SocketAddr,
     requests: Arc<AtomicUsize>,
@@ -58,9 +58,9 @@ impl Origin {
     }
 }
 
-/// Starts an example and waits until it accepts at all of `ports`. It dies with the handle.
+/// Starts an example and waits until it accepts connections on all `ports`. The process is killed on drop.
 async fn start(example: &str, args: &[String], ports: &[SocketAddr]) -> Child {
-    // <target>/debug/deps/<this test>: examples are two floors up.
+    // The test binary is in `<target>/debug/deps`, and the examples are in `<target>/debug/examples`.
     let mut path: PathBuf = env::current_exe().unwrap();
     path.pop();
     path.pop();
@@ -69,7 +69,7 @@ async fn start(example: &str, args: &[String], ports: &[SocketAddr]) -> Child {
     let mut child = Command::new(path).args(args).stdout(Stdio::null()).kill_on_drop(true).spawn().unwrap();
     for &port in ports {
         eventually("the example listens", async || {
-            assert_eq!(child.try_wait().unwrap(), None, "the example ended");
+            assert_eq!(child.try_wait().unwrap(), None, "the example exited");
             TcpStream::connect(port).await.is_ok()
         })
         .await;
@@ -89,7 +89,7 @@ async fn free_port() -> SocketAddr {
     TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap()
 }
 
-/// A client with one connection that it keeps.
+/// A client with one keep-alive connection.
 struct Client {
     sender: SendRequest<Empty<Bytes>>,
     _connection: JoinSet<()>,
@@ -99,7 +99,7 @@ impl Client {
     async fn connect(address: SocketAddr) -> anyhow::Result<Self> {
         let (sender, connection) = http1::handshake(TokioIo::new(TcpStream::connect(address).await?)).await?;
         let mut task = JoinSet::new();
-        // What goes wrong here also fails the request that was waiting.
+        // A connection error also fails the pending request, so it can be ignored here.
         task.spawn(async move { connection.await.unwrap_or_default() });
         Ok(Self { sender, _connection: task })
     }
@@ -118,7 +118,7 @@ impl Client {
     }
 }
 
-/// One request over a connection of its own.
+/// Sends one request over a new connection.
 async fn send_once(address: SocketAddr, method: Method, host: &str, path: &str) -> (StatusCode, String) {
     Client::connect(address).await.unwrap().send(method, host, path).await.unwrap()
 }
@@ -130,7 +130,7 @@ async fn balance_gives_each_of_three_upstreams_its_share() {
     let mut args = vec![listen.to_string()];
     args.extend(origins.iter().map(|origin| origin.address.to_string()));
     let _example = start("balance", &args, &[listen]).await;
-    eventually("all three answer", async || {
+    eventually("all three origins receive requests", async || {
         send_once(listen, Method::GET, "h", "/").await;
         origins.iter().all(|origin| origin.requests.load(Relaxed) > 0)
     })
@@ -143,7 +143,7 @@ async fn balance_gives_each_of_three_upstreams_its_share() {
         assert_eq!(status, StatusCode::OK);
         *shares.entry(name).or_default() += 1;
     }
-    // 200 each; a fair draw leaves this range once in 10^9 runs.
+    // 200 each on average; a uniform distribution leaves this range once in 10^9 runs.
     assert!(shares.len() == 3 && shares.values().all(|share| (130..270).contains(share)), "{shares:?}");
 }
 
@@ -168,7 +168,7 @@ async fn route_by_host_sends_api_hosts_to_the_api_and_all_others_to_the_frontend
     }
 }
 
-/// Requests without a pause until told to stop.
+/// Sends requests continuously until `stop` is set.
 #[derive(Default)]
 struct Load {
     stop: AtomicBool,
@@ -176,7 +176,7 @@ struct Load {
 }
 
 impl Load {
-    /// `keep`: over one connection for as long as there is load; otherwise over a new one each time.
+    /// Uses one connection for all requests if `keep_alive` is set, and otherwise a new one for each request.
     async fn run(&self, address: SocketAddr, keep_alive: bool) -> anyhow::Result<()> {
         let mut client = Client::connect(address).await?;
         while !self.stop.load(Relaxed) {
@@ -235,7 +235,7 @@ async fn admin_api_adds_and_removes_upstreams_without_failing_a_request() {
         wait_for_requests(2).await;
         let removed = origins[0].requests.load(Relaxed);
         wait_for_requests(2).await;
-        assert_eq!(origins[0].requests.load(Relaxed), removed, "what was removed gets nothing");
+        assert_eq!(origins[0].requests.load(Relaxed), removed, "a removed upstream gets no requests");
         change(Method::POST, a, StatusCode::CREATED).await;
         change(Method::DELETE, c, StatusCode::NO_CONTENT).await;
         wait_for_requests(0).await;
@@ -247,7 +247,7 @@ async fn admin_api_adds_and_removes_upstreams_without_failing_a_request() {
         failures.extend(result.unwrap().err());
     }
     assert!(failures.is_empty(), "{failures:?} in {} requests", load.done.load(Relaxed));
-    assert!(load.done.load(Relaxed) > 500, "there was load");
+    assert!(load.done.load(Relaxed) > 500, "too few requests were sent");
     assert_eq!(example.try_wait().unwrap(), None, "the example still runs");
 }
 
@@ -264,7 +264,7 @@ async fn layers_requires_the_password_before_anything_reaches_the_origin() {
     let mut client = TcpStream::connect(listen).await.unwrap();
     client.write_all(request.as_bytes()).await.unwrap();
     let mut response = String::new();
-    tokio::time::timeout(DEADLINE, client.read_to_string(&mut response)).await.expect("in time").unwrap();
+    tokio::time::timeout(DEADLINE, client.read_to_string(&mut response)).await.expect("timed out").unwrap();
     assert!(response.starts_with("HTTP/1.1 200 OK\r\n") && response.ends_with('a'), "{response}");
     assert_eq!(origin.requests.load(Relaxed), 1);
 }

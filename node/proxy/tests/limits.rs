@@ -1,5 +1,5 @@
-//! The limits as the house document lists them: on without being asked for, and counted when they are reached. In a
-//! process of its own, where memory and counters are nobody else's.
+//! Resource limits: each is enabled by default and counted when it is reached. These tests run in their own process, so
+//! that other tests do not affect memory usage or metrics.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 #![cfg(target_os = "linux")]
@@ -8,10 +8,10 @@
 extern crate flotilla_panics as tokio;
 
 #[path = "it/frames.rs"]
-#[allow(dead_code, reason = "each program uses what it needs")]
+#[allow(dead_code, reason = "each test binary uses only a part of it")]
 mod frames;
 #[path = "it/support.rs"]
-#[allow(dead_code, reason = "each program uses what it needs")]
+#[allow(dead_code, reason = "each test binary uses only a part of it")]
 mod support;
 
 use std::{net::SocketAddr, sync::LazyLock, time::Duration};
@@ -34,7 +34,7 @@ use tokio::{
     time::Instant,
 };
 
-/// What is measured is of the whole process.
+/// Serializes the tests, because memory usage and metrics are process-wide.
 static SERIAL: Mutex<()> = Mutex::const_new(());
 static EXPORTER: LazyLock<PrometheusHandle> = LazyLock::new(|| {
     let exporter = PrometheusBuilder::new().install_recorder().expect("no other test installs one");
@@ -56,7 +56,7 @@ fn limit_hits(limit: &str) -> u64 {
 fn every_limit_is_enabled_by_default() {
     let (proxy, limits, timeouts) = (ProxyConfig::default(), Limits::default(), Timeouts::default());
     assert_eq!((proxy.max_connections, proxy.max_connections_per_source), (50_000, 1_024));
-    assert_eq!(proxy.memory_budget, None, "what the machine allows");
+    assert_eq!(proxy.memory_budget, None, "the default budget is derived from the host");
     let seconds = Duration::from_secs;
     assert_eq!((proxy.proxy_header_timeout, proxy.hello_timeout), (seconds(3), seconds(5)));
     let http2 = Http2Limits {
@@ -93,7 +93,7 @@ fn every_limit_is_enabled_by_default() {
     assert_eq!((retry.attempts, retry.budget_percent, retry.hedge), (1, 20, None));
 }
 
-/// One way to reach a limit: a configuration, and what so many connections send.
+/// A way to reach a limit: a configuration, a number of connections, and the bytes that each of them sends.
 struct Case {
     limit: &'static str,
     configure_app: fn(&mut AppConfig),
@@ -111,14 +111,14 @@ fn case(
     Case { limit, configure_app, configure_proxy: |_| (), connections, payload: payload.into() }
 }
 
-/// After the preface and the settings of a client: so many times this.
+/// The HTTP/2 client preface and SETTINGS, followed by `times` results of `frame`.
 fn http2(times: usize, frame: impl Fn(usize) -> Vec<u8>) -> Vec<u8> {
     let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0".to_vec();
     (0..times).for_each(|index| bytes.extend(frame(index)));
     bytes
 }
 
-/// A request that is given up at once.
+/// A request that is cancelled immediately: HEADERS followed by RST_STREAM.
 fn cancelled_request(index: usize) -> Vec<u8> {
     let stream = u32::try_from(2 * index + 1).unwrap();
     // GET, http and `/` of the static table (RFC 7541, appendix A), and `:authority: a`.
@@ -238,7 +238,7 @@ fn cases() -> Vec<Case> {
                 })
             })
         },
-        // HEADERS, and CONTINUATION that never ends them.
+        // HEADERS, followed by CONTINUATION frames that never set END_HEADERS.
         case("h2_frames", |_| (), 1, {
             http2(10_000, |index| match index {
                 0 => frame(1, 1, 1, &[0x82]),
@@ -248,7 +248,7 @@ fn cases() -> Vec<Case> {
     ]
 }
 
-/// Answers at once, and never about `/silent`.
+/// An origin that responds immediately, except to `/silent`, to which it never responds.
 async fn origin() -> Origin {
     Origin::new(|mut stream| {
         Box::pin(async move {
@@ -263,7 +263,7 @@ async fn origin() -> Origin {
     .await
 }
 
-/// Sends, and reads until the end or for as long as it is let.
+/// Sends the payload, and reads until the connection is closed or the task is aborted.
 async fn client(listen: SocketAddr, payload: Vec<u8>) {
     let Ok(mut stream) = TcpStream::connect(listen).await else { return };
     let (mut read, mut write) = stream.split();
@@ -272,7 +272,7 @@ async fn client(listen: SocketAddr, payload: Vec<u8>) {
         while read.read(&mut bytes).await.is_ok_and(|n| n > 0) {}
     };
     let writing = async {
-        // Whoever is refused in the middle of it is refused all the same.
+        // The proxy may reject the client before the write completes.
         let _refused = write.write_all(&payload).await;
     };
     tokio::join!(reading, writing);
@@ -303,18 +303,18 @@ async fn every_limit_is_counted_when_it_is_reached() {
                     clients.spawn(client(listen, payload.clone()));
                 }
             }
-            // Counts are published every half second. Those who are turned away come again.
+            // Counters are published every half second. Rejected clients reconnect.
             let _ended = tokio::time::timeout(Duration::from_millis(100), clients.join_next()).await;
         }
     }
 }
 
-/// Whether the connection goes on behind these frames.
+/// Sends `frames` followed by a PING, and returns whether the connection is still alive.
 async fn send_and_ping(raw: &mut RawH2Conn, frames: Vec<u8>) -> Outcome {
     raw.send(&[frames, frame(6, 0, 0, b"abcdefgh")].concat()).await;
     loop {
         match raw.outcome(true).await {
-            // Of a request that was answered before it was given up.
+            // These belong to requests that got a response before they were cancelled.
             Outcome::Status(_) | Outcome::Stream(_) => {}
             other => return other,
         }
@@ -327,19 +327,19 @@ async fn a_client_may_cancel_a_hundred_requests_and_the_next_one_closes_its_conn
     let _serial = SERIAL.lock().await;
     LazyLock::force(&EXPORTER);
     let origin = origin().await;
-    // So that PINGs do not decide.
+    // Raise the PING limit, so that only the reset limit can be reached.
     let proxy = proxy_with(|config| config.http2.pings = 1_000);
     let (config, listen) = app(Protocol::Http, &[origin.address]);
     serve(&proxy, &config).await;
     let before = limit_hits("h2_resets");
-    // In one burst, none accepted before it was given up; and one after the other.
+    // First in one burst, so that all streams are reset before they are accepted; then one at a time.
     for (number, burst) in [(1, 100), (2, 1)] {
         let mut raw = RawH2Conn::connect(listen).await;
         let mut outcome = Outcome::Alive;
         let (started, mut cancelled) = (Instant::now(), 0);
-        // A machine that is too busy to do it within one window begins another one.
+        // On a busy machine the requests may not fit into one rate window, so continue in the next one.
         while outcome == Outcome::Alive && (cancelled <= 100 || started.elapsed() > Duration::from_secs(9)) {
-            assert!(cancelled < 10_000, "it never ends");
+            assert!(cancelled < 10_000, "the connection was never closed");
             let next = if cancelled < 100 { burst } else { 1 };
             outcome =
                 send_and_ping(&mut raw, (cancelled..cancelled + next).flat_map(cancelled_request).collect())
@@ -348,7 +348,7 @@ async fn a_client_may_cancel_a_hundred_requests_and_the_next_one_closes_its_conn
         }
         assert!(cancelled > 100, "{outcome:?} after {cancelled}");
         assert_eq!(outcome, ENHANCE_YOUR_CALM, "after {cancelled}");
-        eventually("it is counted", || limit_hits("h2_resets") == before + number).await;
+        eventually("the limit hit is counted", || limit_hits("h2_resets") == before + number).await;
     }
     let mut client = connect(listen).await;
     assert_eq!(get(&mut client, "/").await.0, 200);
@@ -361,7 +361,7 @@ fn anon_memory_kib() -> u64 {
     line.trim().trim_end_matches(" kB").parse().unwrap()
 }
 
-/// Each begins a head of 40 KiB and never ends it.
+/// Runs `count` clients that each send 40 KiB of a request head and never complete it.
 async fn slow_clients(listen: SocketAddr, count: usize) {
     let mut clients = JoinSet::new();
     for _ in 0..count {
@@ -372,12 +372,12 @@ async fn slow_clients(listen: SocketAddr, count: usize) {
             let mut response = Vec::new();
             let ended = tokio::time::timeout(TIMEOUT * 6, stream.read_to_end(&mut response)).await;
             ended
-                .expect("an end in time")
+                .expect("EOF in time")
                 .map(|_| String::from_utf8_lossy(&response).starts_with("HTTP/1.1 408"))
         });
     }
     for ended in clients.join_all().await {
-        assert!(ended.unwrap(), "it was told why");
+        assert!(ended.unwrap(), "the client receives a 408");
     }
 }
 
@@ -392,18 +392,20 @@ async fn a_thousand_clients_with_incomplete_heads_time_out_and_their_memory_is_f
     serve(&proxy, &config).await;
     let timeouts = limit_hits("header_timeout");
     slow_clients(listen, CLIENTS).await;
-    // A thousand heads are 40 MiB. An allocator keeps a part of them, but not more each time; what is never given back grows in every round.
+    // A thousand heads are 40 MiB. The allocator retains some of that once, whereas a leak grows in every round.
     let (mut rounds, mut grown, mut before) = (1, Vec::new(), anon_memory_kib());
     while grown.last().is_none_or(|grown| *grown >= 8 << 10) {
-        assert!(rounds < 8, "KiB more after each round: {grown:?}");
+        assert!(rounds < 8, "memory growth per round, in KiB: {grown:?}");
         slow_clients(listen, CLIENTS).await;
-        eventually("nobody is left", || proxy.connections() == 0).await;
+        eventually("all connections are closed", || proxy.connections() == 0).await;
         let after = anon_memory_kib();
         grown.push(after.saturating_sub(before));
         (before, rounds) = (after, rounds + 1);
     }
-    eventually("each was counted", || limit_hits("header_timeout") - timeouts == rounds * CLIENTS as u64)
-        .await;
+    eventually("every timeout is counted", || {
+        limit_hits("header_timeout") - timeouts == rounds * CLIENTS as u64
+    })
+    .await;
     let mut client = connect(listen).await;
     assert_eq!(get(&mut client, "/").await.0, 200);
 }
@@ -424,7 +426,7 @@ async fn only_new_connections_are_rejected_while_memory_is_low() {
     let mut client = connect(listen).await;
     assert_eq!(get(&mut client, "/").await.0, 200);
     let ballast = vec![1_u8; usize::try_from(BALLAST).unwrap()];
-    eventually("it is noticed", || proxy.is_overloaded()).await;
+    eventually("the overload is detected", || proxy.is_overloaded()).await;
     let mut refused = connect(listen).await;
     let response =
         read_to_end(&mut refused).await.map(|bytes| String::from_utf8(bytes).unwrap()).unwrap_or_default();
@@ -433,13 +435,15 @@ async fn only_new_connections_are_rejected_while_memory_is_low() {
         "{response}"
     );
     assert_reset_at(tcp_listen).await;
-    assert_eq!(get(&mut client, "/").await.0, 200, "who is there is served");
+    assert_eq!(get(&mut client, "/").await.0, 200, "existing connections are still served");
     let rejected = "flotilla_connections_rejected_total{app=\"web\",reason=\"overload\"}";
-    eventually("it is counted", || metric_value(rejected) >= 1 && metric_value("flotilla_overloaded") == 1)
-        .await;
+    eventually("the rejection is counted", || {
+        metric_value(rejected) >= 1 && metric_value("flotilla_overloaded") == 1
+    })
+    .await;
     assert_eq!(ballast[7], 1);
     drop(ballast);
-    eventually("it is over", || !proxy.is_overloaded()).await;
+    eventually("the overload ends", || !proxy.is_overloaded()).await;
     let mut late = connect(listen).await;
     assert_eq!(get(&mut late, "/").await.0, 200);
 }

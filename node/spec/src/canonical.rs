@@ -2,7 +2,7 @@
 
 use crate::{AppSpec, mask, normalize};
 
-/// The text is not a spec. The message repeats no secret.
+/// The JSON could not be parsed as an app spec. Private keys and password hashes are masked in the message.
 #[derive(Debug, thiserror::Error)]
 #[error("not an app spec: {0}")]
 pub struct MalformedSpec(String);
@@ -14,12 +14,12 @@ impl From<serde_json::Error> for MalformedSpec {
 }
 
 impl AppSpec {
-    /// Returns the canonical form. Equal specs are equal bytes.
+    /// Returns the canonical form. Equal specs serialize to identical bytes.
     pub fn to_json(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("string keys and plain values are always JSON")
+        serde_json::to_vec(self).expect("string keys and plain values always serialize to JSON")
     }
 
-    /// Parses the canonical form. This checks only the shape; `validate` checks what the values mean together.
+    /// Parses the canonical form. This checks only structure and types; `validate` does the semantic checks.
     pub fn from_json(bytes: &[u8]) -> Result<Self, MalformedSpec> {
         let mut spec = serde_json::from_slice(bytes)?;
         normalize::apply_listener_defaults(&mut spec);

@@ -1,11 +1,12 @@
-//! Reads serde types from a document and collects every wrong value, not only the first.
+//! Deserializes serde types from a document and collects all errors, not only the first.
 //!
-//! serde stops at its first error. So the value that caused it is set aside and the document is read again, until the
-//! rest can be read, or until a table needs a value that was set aside. After the first error the result is not needed
-//! any more, so values that were read successfully are not read again: the time grows with the length of a document,
-//! and not with the number of its mistakes.
+//! serde stops at its first error. The offending value is therefore marked as skipped and the document is deserialized
+//! again, until the rest succeeds or a table requires a skipped value. After the first error the result is no longer
+//! needed, so values that already succeeded are not deserialized again: the time grows with the length of the document,
+//! not with the number of errors.
 //!
-//! A key without a value (`issuer:` in YAML, `null` in JSON) counts as no key, if its table has such a field.
+//! A key without a value (`issuer:` in YAML, `null` in JSON) is treated as absent, provided that its table has such a
+//! field.
 
 use std::{fmt, ops::Range};
 
@@ -24,15 +25,14 @@ use crate::{
     suggestions::SIMILARITY_THRESHOLD,
 };
 
-/// Largest number of errors that are collected, which is far more than anybody reads.
+/// Maximum number of errors to collect, far more than a user would read.
 const MAX_ERRORS: usize = 100_000;
 
-/// Largest number of fields that a type can have. A table with more members has keys that the user has chosen.
+/// Upper bound on the number of fields of a struct. A table with more entries has user-defined keys.
 const MAX_STRUCT_FIELDS: usize = 64;
 
-/// Fields that must have a value if they are there. They have an effect just by being there, or their absence would
-/// open something that was meant to be closed, so an empty one does not tell what was meant. The same is true of every
-/// field of a `match`.
+/// Fields that must not be null. Either their presence alone enables a feature, or their absence lifts an access
+/// restriction, so a null value is ambiguous. The same applies to every field of a `match`.
 const NON_NULLABLE_FIELDS: [&str; 21] = [
     "allow",
     "autoscale",
@@ -57,17 +57,17 @@ const NON_NULLABLE_FIELDS: [&str; 21] = [
     "trace",
 ];
 
-/// Name of the type by which a deserializer asks for numbers as text, as in `x-build: 007`.
+/// The newtype name by which a `Deserialize` impl requests numbers as strings, as in `x-build: 007`.
 pub(crate) const STRING_NEWTYPE: &str = "flotilla text";
 
-/// An error at a place in the document.
+/// A deserialization error with its span in the document.
 #[derive(Debug)]
 pub(crate) struct DecodeError {
     pub(crate) kind: DecodeErrorKind,
     pub(crate) span: Option<Range<usize>>,
-    /// Whether the value at fault was set aside, so that the rest can still be read.
+    /// Whether the offending value was marked as skipped, so that the rest can still be deserialized.
     is_skipped: bool,
-    /// Whether the error follows from another one that is already known.
+    /// Whether the error is a consequence of one that was already reported.
     is_cascading: bool,
 }
 
@@ -83,7 +83,7 @@ pub(crate) enum DecodeErrorKind {
         expected: &'static [&'static str],
     },
     Missing(&'static str),
-    /// The field is there, but has no value.
+    /// The field is present but has no value.
     Empty(&'static str),
     WrongType {
         found: String,
@@ -94,7 +94,7 @@ pub(crate) enum DecodeErrorKind {
 
 pub(crate) fn decode<'de, T: Deserialize<'de>>(document: &'de Node) -> Result<T, Vec<DecodeError>> {
     let mut errors = Vec::new();
-    // Each reading checks a single key without a value in each table.
+    // Each pass checks only one key without a value per table.
     let mut passes = document.max_nulls_per_table().clamp(1, MAX_STRUCT_FIELDS);
     loop {
         match T::deserialize(NodeDeserializer {
@@ -119,14 +119,14 @@ pub(crate) fn decode<'de, T: Deserialize<'de>>(document: &'de Node) -> Result<T,
     }
 }
 
-/// A value, and the key that leads to it. Items of a list share the key of the list.
+/// A deserializer for one node. `table` is the key of the node; list items inherit the key of their list.
 #[derive(Clone, Copy)]
 struct NodeDeserializer<'de> {
     node: &'de Node,
     table: &'de str,
-    /// Whether a number is wanted as the text that it was written as.
+    /// Whether a number must be passed to the visitor as a string, as it was written.
     expects_string: bool,
-    /// Whether there was an error elsewhere, so that only further errors are looked for.
+    /// Whether an error was already found, so that this pass only collects further errors.
     has_errors: bool,
 }
 
@@ -140,8 +140,8 @@ impl<'de> NodeDeserializer<'de> {
                 Ok(number) => visitor.visit_u64(number),
                 Err(_) => visitor.visit_i64(*number),
             },
-            // The text of a number is lost here, as 1.20 has become 1.2. A number may be whole, as some programs write
-            // 50.0 for 50.
+            // The source text of a float is lost here: 1.20 has become 1.2. A float may stand for an integer, since
+            // some programs write 50.0 for 50.
             Value::Float(number) => match number.to_string().parse() {
                 Ok(whole) if !self.expects_string => visitor.visit_u64(whole),
                 Ok(_) | Err(_) => visitor.visit_f64(*number),
@@ -177,7 +177,7 @@ impl<'de> NodeDeserializer<'de> {
         let fields = TableAccess { parent: self, entries, index: done, current: None, keys };
         visitor.visit_map(fields).map_err(|mut error| {
             let DecodeErrorKind::Missing(field) = error.kind else { return error };
-            // The field is missing in a nested table, so the entries of this one say nothing about it.
+            // The field is missing from a nested table, so the entries of this table are irrelevant.
             if error.is_skipped {
                 return error;
             }
@@ -186,19 +186,19 @@ impl<'de> NodeDeserializer<'de> {
                 error.kind = DecodeErrorKind::Empty(field);
                 return error.with_span(&entry.key_span);
             }
-            // The field may be there under its own name, or misspelt.
+            // The field may be present but skipped, under its own name or a misspelling.
             let was_skipped = |(at, entry): (usize, &Entry)| {
                 (at < done || entry.value.is_skipped.get() && !entry.value.is_null())
                     && is_similar(&entry.key, field)
             };
-            // A table of which nothing was understood was meant to be something else.
+            // If every entry was skipped, the table was probably meant to be something else.
             let all_skipped = !entries.is_empty() && entries.iter().all(|entry| entry.value.is_skipped.get());
             error.is_cascading |= all_skipped || entries.iter().enumerate().any(was_skipped);
             error
         })
     }
 
-    /// Reads a whole number, which may be in quotes.
+    /// Deserializes an unsigned integer, which may be quoted.
     fn visit_unsigned<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
         let (Value::Text(text) | Value::Plain(text)) = &self.node.value else {
             return self.deserialize_any(visitor);
@@ -221,7 +221,7 @@ impl<'de> Deserializer<'de> for NodeDeserializer<'de> {
 
     fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
         match &self.node.value {
-            // Plain text stays text: `NO` is a country. Only an empty value or `~` is none.
+            // An unquoted scalar stays a string: `NO` is a country code. Only null values such as `~` are excepted.
             Value::Plain(text) if !self.node.is_null() => visitor
                 .visit_borrowed_str(text)
                 .map_err(|error: DecodeError| error.with_span(&self.node.span)),
@@ -238,7 +238,7 @@ impl<'de> Deserializer<'de> for NodeDeserializer<'de> {
         self.deserialize_str(visitor)
     }
 
-    /// Reads a boolean, which may be in quotes, or a word such as `yes` that is one in YAML before 1.2.
+    /// Deserializes a boolean, which may be quoted or a YAML 1.1 boolean such as `yes`.
     fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
         let word = match &self.node.value {
             Value::Text(text) | Value::Plain(text) => text.to_ascii_lowercase(),
@@ -267,7 +267,7 @@ impl<'de> Deserializer<'de> for NodeDeserializer<'de> {
         self.visit_unsigned(visitor)
     }
 
-    /// Reads a map. Only maps have keys that the user chooses.
+    /// Deserializes a map. Only maps have user-defined keys.
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
         match &self.node.value {
             Value::Table(entries) => self
@@ -341,12 +341,12 @@ impl<'de> Deserializer<'de> for NodeDeserializer<'de> {
     }
 }
 
-/// The kind of keys that a table has.
+/// Where the keys of a table come from.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum KeySource {
     /// The keys are the fields of a type.
     Fields,
-    /// The keys are chosen by the user, such as names of labels, pools or header fields.
+    /// The keys are user-defined, such as the names of labels, pools or headers.
     UserDefined,
 }
 
@@ -381,7 +381,7 @@ impl<'de> TableAccess<'de> {
         })
     }
 
-    /// Records that the entries before `at` need not be read again.
+    /// Records that later passes can skip the entries before `index`.
     fn save_progress(&self) {
         if self.parent.has_errors && self.entries.len() > MAX_STRUCT_FIELDS {
             self.parent.node.decoded_prefix.set(self.index);
@@ -405,7 +405,7 @@ impl<'de> MapAccess<'de> for TableAccess<'de> {
                 return key.map(Some);
             }
         }
-        // Whether such a field exists is checked last, because nothing else depends on the answer.
+        // Keys without a value are checked last, because nothing else depends on whether they name a field.
         let empty = self.entries.iter().filter(is_remaining).find(|entry| self.is_absent(entry));
         if let Some(entry) = empty {
             self.deserialize_key(entry, seed)?;
@@ -415,7 +415,7 @@ impl<'de> MapAccess<'de> for TableAccess<'de> {
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, DecodeError> {
-        let entry = self.current.expect("serde asks for a value after its key");
+        let entry = self.current.expect("serde requests a value only after its key");
         let deserializer =
             NodeDeserializer { node: &entry.value, table: &entry.key, expects_string: false, ..self.parent };
         let value = seed
@@ -463,7 +463,7 @@ impl DecodeError {
         Self { kind, span: None, is_skipped: false, is_cascading: false }
     }
 
-    /// Adds the place of the error, unless it is already known more exactly.
+    /// Sets the span of the error, unless a more precise one is already set.
     fn with_span(mut self, span: &Range<usize>) -> Self {
         self.span.get_or_insert_with(|| span.clone());
         self
@@ -531,7 +531,7 @@ impl fmt::Display for Value {
     }
 }
 
-/// Translates serde's names of types into words for people who write TOML.
+/// Translates serde's type names into terms for users who write TOML.
 fn describe_type(text: &str) -> String {
     match text {
         "u8" => "a whole number from 0 to 255".to_owned(),
@@ -576,13 +576,11 @@ pub(crate) fn quoted(words: &[&str]) -> String {
     words.iter().map(|word| format!("`{word}`")).collect::<Vec<_>>().join(", ")
 }
 
-/// Parses a whole number that was written as text; `None` if the text is something else. A leading zero is an error.
+/// Parses an unsigned integer from a string. Returns `None` if the string is not one. A leading zero is an error.
 pub(crate) fn parse_integer(text: &str) -> Option<Result<u64, String>> {
     let number = text.parse().ok()?;
     Some(match has_leading_zero(text) {
-        true => Err(format!(
-            "`{text}` begins with a zero, which makes it another number for some: write {number}"
-        )),
+        true => Err(format!("`{text}` has a leading zero, which some parsers read as octal: write {number}")),
         false => Ok(number),
     })
 }

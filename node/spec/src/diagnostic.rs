@@ -1,4 +1,4 @@
-//! Describes what is wrong with a file, in words for the person who wrote it.
+//! User-facing diagnostics for spec files: error codes, messages and source locations.
 
 use std::ops::Range;
 
@@ -9,14 +9,14 @@ use crate::{
     validate::Violation,
 };
 
-/// One thing that is wrong with a file.
+/// An error in a file, with its source location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Diagnostic {
     /// Code of the form `E01xx`; see [`explain`].
     pub code: &'static str,
     pub message: String,
     pub help: Option<String>,
-    /// The place in the text, in bytes.
+    /// Byte range of the error in the source text.
     pub span: Option<Range<usize>>,
     /// Line number, counted from 1.
     pub line: usize,
@@ -47,32 +47,32 @@ pub(crate) const CONTRADICTION: &str = "E0113";
 pub(crate) const TOO_LARGE: &str = "E0114";
 
 const EXPLANATIONS: [(&str, &str); 12] = [
-    (SYNTAX, "The text is not TOML, YAML or JSON at the place shown, so nothing in it was read."),
+    (SYNTAX, "The file is not valid TOML, YAML or JSON at the location shown, so none of it was read."),
     (
         UNKNOWN_FIELD,
-        "A field that no spec has. It is refused rather than ignored: a misspelt limit would be no limit.",
+        "The spec has an unknown field. It is rejected rather than ignored, since a misspelt limit would have no effect.",
     ),
     (
         NOT_SUPPORTED,
-        "The spec language has this field or word, but this version does nothing with it. It is refused so \
-         that nobody relies on it.",
+        "The spec language has this field or value, but this version does not support it. It is rejected so \
+         that it is not silently ignored.",
     ),
-    (MISSING, "A field that has no default was left out, or a list that must not be empty is empty."),
-    (WRONG_TYPE, "The value is of another kind than the field: a number where a list belongs, say."),
+    (MISSING, "A required field is missing, or a list that must not be empty is empty."),
+    (WRONG_TYPE, "The value has the wrong type, such as a number where a list is expected."),
     (
         WRONG_VALUE,
-        "The value is of the right kind but cannot be read: a duration without its unit, an address without \
-         its port, a name that is not a DNS label.",
+        "The value has the right type but is invalid, such as a duration without a unit, an address without \
+         a port, or a name that is not a DNS label.",
     ),
     (
         WRONG_VERSION,
-        "`version` at the top of the file is the version of the spec language; this one reads 1.",
+        "`version` at the top of the file is the version of the spec language; only version 1 is supported.",
     ),
-    (OUT_OF_RANGE, "The value can be read but is outside the range that the message names."),
-    (DUPLICATE, "Two apps, routes, or ports on one address would answer to the same name."),
-    (UNKNOWN_NAME, "The spec refers to something by a name that nothing in it has, such as a pool."),
-    (CONTRADICTION, "Two settings that are fine on their own cannot both hold."),
-    (TOO_LARGE, "The spec is larger than what a cluster replicates: 1 MiB, or 10,000 targets."),
+    (OUT_OF_RANGE, "The value is outside the range given in the message."),
+    (DUPLICATE, "Two apps or routes have the same name, or two listeners use the same port on one address."),
+    (UNKNOWN_NAME, "The spec refers to a name that it does not define, such as a pool."),
+    (CONTRADICTION, "Two settings are valid on their own but conflict with each other."),
+    (TOO_LARGE, "The spec exceeds a size limit, such as 1 MiB in total or 10,000 targets."),
 ];
 
 /// Explains a code in a sentence or two; `None` if there is no such code.
@@ -80,8 +80,7 @@ pub fn explain(code: &str) -> Option<&'static str> {
     EXPLANATIONS.iter().find(|(known, _)| *known == code).map(|(_, text)| *text)
 }
 
-/// Adds line and column to the findings, and sorts them by their place. The text is read only once, however many there
-/// are.
+/// Sorts the findings by position and adds their line and column, in a single pass over the text.
 pub(crate) fn to_diagnostics(text: &str, mut findings: Vec<Finding>) -> Vec<Diagnostic> {
     findings.sort_by_key(|finding| finding.span.start);
     let (mut at, mut line, mut column) = (0, 1, 1);
@@ -118,7 +117,7 @@ impl Finding {
             }
             DecodeErrorKind::UnknownKeyword { word, expected } => (
                 WRONG_VALUE,
-                format!("`{word}` is not known here"),
+                format!("unknown value `{word}`"),
                 Some(suggestions::for_unknown_keyword(&word, expected)),
             ),
             DecodeErrorKind::Missing(field) => (MISSING, format!("missing field `{field}`"), None),

@@ -1,4 +1,4 @@
-//! The shortest written form of a port, for summaries.
+//! The short form of a listener, for summaries.
 
 use std::net::SocketAddr;
 
@@ -12,7 +12,7 @@ impl AppSpec {
 }
 
 impl Listen {
-    /// Returns what clients speak on the port: `tcp`, `tls`, `http`, `https` or `udp`.
+    /// Returns the scheme that clients use on the port: `tcp`, `tls`, `http`, `https` or `udp`.
     pub fn scheme(&self) -> &'static str {
         match (self.protocol, &self.tls) {
             (Protocol::Tcp, None) => "tcp",

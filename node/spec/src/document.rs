@@ -1,6 +1,6 @@
-//! Parses a file into a tree of values that know their place in the text.
+//! Parses a file into a tree of values with their source spans.
 //!
-//! TOML, YAML and JSON become the same tree, so that everything after this module (types, messages, places) is written
+//! TOML, YAML and JSON produce the same tree, so that all later stages (types, messages, locations) are implemented
 //! only once.
 
 use std::{
@@ -50,22 +50,22 @@ impl Format {
     }
 }
 
-/// Deepest nesting, which is deeper than any spec. A file with more is refused before it can exhaust the stack.
+/// Maximum nesting depth, more than any spec needs. A deeper file is rejected before it can overflow the stack.
 const MAX_DEPTH: usize = 32;
 
-/// Number of members up to which a linear search is faster than an index.
+/// Number of entries up to which a linear search is faster than an index.
 const LINEAR_SEARCH_MAX: usize = 32;
 
-/// A value with its place in the text.
+/// A value with its source span.
 #[derive(Debug)]
 pub(crate) struct Node {
     pub(crate) value: Value,
     pub(crate) span: Range<usize>,
-    /// Whether the value is left out while reading, because it is known to be wrong.
+    /// Whether deserialization skips the value, usually because it has already caused an error.
     pub(crate) is_skipped: Cell<bool>,
-    /// Number of members at the beginning that need not be read again.
+    /// Number of leading items or entries that later deserialization passes can skip.
     pub(crate) decoded_prefix: Cell<usize>,
-    /// Index of the members of a large table, by name. Few nodes have one, so it takes no more room than a pointer.
+    /// Index of the entries of a large table, by key. Few nodes have one, so it is boxed to the size of a pointer.
     #[expect(
         clippy::box_collection,
         reason = "a map is six times as large, and there are thousands of nodes"
@@ -104,7 +104,7 @@ pub(crate) struct SyntaxError {
 }
 
 impl SyntaxError {
-    /// Makes an error from the message of the parser, with advice on what was most likely meant.
+    /// Creates an error from the parser's message, with a hint about the likely cause.
     fn with_hint(message: &str, span: Range<usize>, text: &str, format: Format) -> Self {
         let help = suggestions::for_syntax_error(text, span.start, message, format);
         Self { message: message.to_owned(), help, span }
@@ -157,8 +157,8 @@ impl Node {
         }
     }
 
-    /// Returns the place of the value at `path`, such as `listen[0].port` or `labels.team`. For a default or a short
-    /// form, that is the closest value around it that is in the text.
+    /// Returns the span of the value at `path`, such as `listen[0].port` or `labels.team`. For a default or a short
+    /// form, returns the span of the closest enclosing value in the source text.
     pub(crate) fn locate(&self, path: &str) -> Range<usize> {
         let path = path.strip_prefix('.').unwrap_or(path);
         let is_boundary = |rest: &str| rest.is_empty() || rest.starts_with(['.', '[']);
@@ -192,7 +192,7 @@ impl Node {
     }
 }
 
-/// Returns the name of a field that was written in fproxy's way.
+/// Maps a key of fproxy's JSON format to the corresponding field name.
 fn resolve_alias(key: &str) -> &str {
     match key {
         "Apps" => "app",
@@ -212,7 +212,7 @@ pub(crate) fn resolve_plain(text: &str) -> Value {
         _ if !text.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c)) => {
             Value::Text(text.to_owned())
         }
-        // The number would be decimal for some readers and octal for others, or it is a name.
+        // With a leading zero, some parsers read the number as decimal and others as octal, or it is a name.
         _ if has_leading_zero(text) => Value::Text(text.to_owned()),
         _ => match (text.parse(), text.parse()) {
             (Ok(integer), _) => Value::Integer(integer),
@@ -231,14 +231,14 @@ fn too_deep(span: Range<usize>) -> SyntaxError {
     SyntaxError { message: format!("nested more than {MAX_DEPTH} levels deep"), help: None, span }
 }
 
-/// Finds a key that a table has twice. TOML's parser does this itself.
+/// Finds a duplicate key in a table. The TOML parser does this itself.
 fn duplicate_key(entries: &[Entry]) -> Option<SyntaxError> {
     let mut keys = HashSet::with_capacity(entries.len());
     let second = entries.iter().find(|entry| !keys.insert(entry.key.as_str()))?;
     let message = format!("duplicate key `{}`", second.key);
     let help = match second.key.as_str() {
-        "app" => "write one list with all apps in it",
-        _ => "only one of them can count: take the other away",
+        "app" => "put all apps in a single list",
+        _ => "remove one of the duplicates",
     };
     Some(SyntaxError { message, help: Some(help.to_owned()), span: second.key_span.clone() })
 }

@@ -1,27 +1,30 @@
-//! Converts the bytes of a file to text, whatever program saved it.
+//! Decodes the bytes of a file to text, detecting the encoding.
 //!
-//! This is the only place where bytes become text: those of specs, of `node.toml`, of files for `app convert`, and of
-//! stdin.
+//! All input is decoded here: specs, `node.toml`, files for `app convert`, and stdin.
 
 use crate::{Diagnostic, diagnostic::SYNTAX};
 
 const BOM: char = '\u{feff}';
 
-/// Converts UTF-8, or UTF-16 as Windows saves "Unicode", to text. Byte-order marks are dropped, and the line ends of
-/// old Macintosh files are replaced by today's.
+/// Decodes UTF-8, or UTF-16 (which Windows calls "Unicode"). Byte-order marks are dropped, and classic Mac OS line
+/// endings (CR) are converted to LF.
 ///
 /// # Errors
 ///
-/// Says what the bytes are instead, with the line and column where that shows. There is no span, because there is no
-/// text.
+/// Returns a diagnostic that describes the invalid input, with its line and column. It has no span, because there is no
+/// decoded text.
 pub fn decode_text(bytes: &[u8]) -> Result<String, Diagnostic> {
     let text = match bytes {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {
-            return Err(encoding_error("", "the file is in UTF-32", SAVE_AS_UTF8));
+            return Err(encoding_error(
+                "",
+                "the file is encoded in UTF-32, which is not supported",
+                SAVE_AS_UTF8,
+            ));
         }
         [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes)?,
         [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes)?,
-        // This is UTF-16 without a mark: no spec begins with a character that needs both bytes.
+        // UTF-16 without a BOM: no spec begins with a character that needs both bytes.
         [1..=255, 0, 1..=255, 0, ..] => decode_utf16(bytes, u16::from_le_bytes)?,
         [0, 1..=255, 0, 1..=255, ..] => decode_utf16(bytes, u16::from_be_bytes)?,
         _ => decode_utf8(bytes)?,
@@ -29,20 +32,20 @@ pub fn decode_text(bytes: &[u8]) -> Result<String, Diagnostic> {
     if let Some((before, _)) = text.split_once('\0') {
         return Err(encoding_error(
             before,
-            "there is a NUL byte here: this is not a text",
-            "name a TOML, YAML or JSON file",
+            "found a NUL byte: this is not a text file",
+            "specify a TOML, YAML or JSON file",
         ));
     }
     let text = match text.strip_prefix(BOM) {
         Some(rest) => rest.to_owned(),
         None => text,
     };
-    // Files that were joined have a mark each.
+    // Concatenated files have one BOM each.
     let text = if text.contains("\n\u{feff}") { text.replace("\n\u{feff}", "\n") } else { text };
     Ok(if text.contains('\r') && !text.contains('\n') { text.replace('\r', "\n") } else { text })
 }
 
-const SAVE_AS_UTF8: &str = "save it as UTF-8: editors have that under \"Save as\" or \"Encoding\"";
+const SAVE_AS_UTF8: &str = "save the file as UTF-8 (in most editors under \"Save as\" or \"Encoding\")";
 
 fn decode_utf8(bytes: &[u8]) -> Result<String, Diagnostic> {
     let valid_len = match std::str::from_utf8(bytes) {
@@ -63,26 +66,20 @@ fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, Diagno
     for decoded in char::decode_utf16(pairs.iter().map(|pair| unit(*pair))) {
         match decoded {
             Ok(character) => text.push(character),
-            Err(_) => {
-                return Err(encoding_error(
-                    &text,
-                    "the file begins as UTF-16 and is broken here",
-                    SAVE_AS_UTF8,
-                ));
-            }
+            Err(_) => return Err(encoding_error(&text, "invalid UTF-16: unpaired surrogate", SAVE_AS_UTF8)),
         }
     }
     match rest {
         [] => Ok(text),
         _ => Err(encoding_error(
             &text,
-            "the file begins as UTF-16 and ends in the middle of a character",
+            "invalid UTF-16: the file ends in the middle of a character",
             SAVE_AS_UTF8,
         )),
     }
 }
 
-/// Makes the error; `before` is the text up to its place.
+/// Creates the diagnostic. `before` is the text up to the error.
 fn encoding_error(before: &str, message: &str, help: &str) -> Diagnostic {
     let line = before.rsplit('\n').next().unwrap_or_default();
     Diagnostic {
@@ -109,12 +106,12 @@ mod tests {
     fn all_supported_encodings_decode_to_the_same_text() {
         for (encoding, bytes) in [
             ("UTF-8", TEXT.as_bytes().to_vec()),
-            ("with a mark", format!("\u{feff}{TEXT}").into_bytes()),
-            ("UTF-16 of Windows", encode_utf16(&format!("\u{feff}{TEXT}"), u16::to_le_bytes)),
-            ("UTF-16, the large end first", encode_utf16(&format!("\u{feff}{TEXT}"), u16::to_be_bytes)),
-            ("UTF-16 without a mark", encode_utf16(TEXT, u16::to_le_bytes)),
-            ("the other without a mark", encode_utf16(TEXT, u16::to_be_bytes)),
-            ("old Macintosh", TEXT.replace('\n', "\r").into_bytes()),
+            ("UTF-8 with a BOM", format!("\u{feff}{TEXT}").into_bytes()),
+            ("UTF-16LE with a BOM", encode_utf16(&format!("\u{feff}{TEXT}"), u16::to_le_bytes)),
+            ("UTF-16BE with a BOM", encode_utf16(&format!("\u{feff}{TEXT}"), u16::to_be_bytes)),
+            ("UTF-16LE without a BOM", encode_utf16(TEXT, u16::to_le_bytes)),
+            ("UTF-16BE without a BOM", encode_utf16(TEXT, u16::to_be_bytes)),
+            ("CR line endings", TEXT.replace('\n', "\r").into_bytes()),
         ] {
             assert_eq!(decode_text(&bytes).as_deref(), Ok(TEXT), "{encoding}");
         }
@@ -130,7 +127,7 @@ mod tests {
             (b"\xef\xbb\xbfa\xfc", "the byte 0xFC is not UTF-8", (1, 2)),
             (b"a = 1\nb\0", "a NUL byte", (2, 2)),
             (b"\xff\xfe\0\0a\0\0\0", "UTF-32", (1, 1)),
-            (b"\xff\xfea\0\n\0\0\xdca\0", "broken here", (2, 1)),
+            (b"\xff\xfea\0\n\0\0\xdca\0", "unpaired surrogate", (2, 1)),
             (b"\xff\xfea\0b", "in the middle", (1, 2)),
         ] {
             let error = decode_text(bytes).unwrap_err();

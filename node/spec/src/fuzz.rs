@@ -1,10 +1,10 @@
-//! Properties that must hold for every file that somebody may write. This is the fuzz target that `chaos-tests/fuzz`
-//! runs for minutes, and the test here runs it over its corpus. Not compiled otherwise.
+//! Properties that must hold for any input file. `chaos-tests/fuzz` runs this fuzz target for minutes, and the test
+//! here replays its corpus. Compiled only for tests and fuzzing.
 
 use crate::{AppSpec, Diagnostic, Format, explain, file_to_toml, parse, validate};
 
-/// Checks that a file is either refused with reasons that point into it, or can be written in every format and read
-/// back as the same. The first byte of the input selects the format.
+/// Checks that a file is either rejected with diagnostics that have valid locations, or round-trips through every
+/// format. The first byte of the input selects the format.
 pub fn app_spec(data: &[u8]) {
     let Some((format, text)) = data.split_first() else { return };
     let Ok(text) = std::str::from_utf8(text) else { return };
@@ -12,7 +12,7 @@ pub fn app_spec(data: &[u8]) {
     match parse(text, format) {
         Ok(apps) => assert_round_trips(&apps),
         Err(diagnostics) => {
-            assert!(!diagnostics.is_empty(), "refused for no reason");
+            assert!(!diagnostics.is_empty(), "rejected without a diagnostic");
             diagnostics.iter().for_each(|diagnostic| assert_valid_location(text, diagnostic));
         }
     }
@@ -22,12 +22,12 @@ fn assert_round_trips(apps: &[AppSpec]) {
     for app in apps {
         assert_eq!(validate(app), []);
         let json = app.to_json();
-        let reparsed = AppSpec::from_json(&json).expect("what was written");
+        let reparsed = AppSpec::from_json(&json).expect("canonical JSON parses");
         assert_eq!(&reparsed, app);
-        assert_eq!(reparsed.to_json(), json, "equal specs are equal bytes");
+        assert_eq!(reparsed.to_json(), json, "equal specs serialize to identical bytes");
     }
     let json: Vec<String> =
-        apps.iter().map(|app| String::from_utf8(app.to_json()).expect("JSON is text")).collect();
+        apps.iter().map(|app| String::from_utf8(app.to_json()).expect("JSON is UTF-8")).collect();
     let json = format!("{{\"app\":[{}]}}", json.join(","));
     let toml = file_to_toml(apps);
     for (text, format) in [(&toml, Format::Toml), (&json, Format::Json), (&json, Format::Yaml)] {

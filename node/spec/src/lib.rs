@@ -1,26 +1,26 @@
-//! The app spec: parses and checks what users write.
+//! The app spec: its types, parser and validation.
 //!
-//! One set of types serves the file (TOML, YAML, JSON), the log and the API, so a new field is defined in one place. A
-//! spec is sent as its canonical JSON (`AppSpec::to_json`): fields in a fixed order and without defaults, so that equal
-//! specs are equal bytes on every node.
+//! One set of types serves spec files (TOML, YAML, JSON), the Raft log and the API, so a new field is defined in one
+//! place. A spec is sent as canonical JSON (`AppSpec::to_json`): fields in a fixed order and without defaults, so that
+//! equal specs serialize to identical bytes on every node.
 //!
-//! This crate decides nothing about the fleet and opens no socket.
+//! This crate makes no decisions about the fleet and opens no sockets.
 
-// What a spec is.
+// The spec types.
 mod name;
 mod resource;
 mod spec;
 mod units;
 mod wasm;
 
-// From the bytes of a file to a spec.
+// Parsing.
 mod decode;
 mod document;
 mod encoding;
 mod normalize;
 mod parse;
 
-// What is wrong with a spec, and how that is said.
+// Validation and diagnostics.
 mod diagnostic;
 mod port_sharing;
 mod secret;
@@ -28,7 +28,7 @@ mod suggestions;
 mod validate;
 mod warnings;
 
-// From a spec back to text.
+// Serialization.
 mod canonical;
 mod display;
 mod reference;

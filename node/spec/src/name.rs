@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 #[serde(try_from = "String", into = "String")]
 pub struct AppName(Arc<str>);
 
-/// The text is not a valid name of an app.
+/// The string is not a valid app name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{name}` is not an app name: {why}")]
 pub struct InvalidName {
@@ -18,7 +18,7 @@ pub struct InvalidName {
 }
 
 impl AppName {
-    /// Checks a name and takes it over.
+    /// Parses and validates an app name.
     pub fn parse(name: &str) -> Result<Self, InvalidName> {
         let why = match name.as_bytes() {
             [] => "it is empty",

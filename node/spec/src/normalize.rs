@@ -1,6 +1,6 @@
-//! Converts things that people write differently than clients send them to the form that is sent.
+//! Normalizes host names, addresses and methods in a spec to the form that clients send on the wire.
 //!
-//! This is done only where there is a single such form. `validate` refuses what could be meant in two ways.
+//! Only unambiguous values are normalized. `validate` rejects ambiguous ones.
 
 use std::{
     borrow::Cow,
@@ -10,10 +10,10 @@ use std::{
 
 use crate::{AppSpec, CheckKind, Match, Protocol, RedirectHttps, Target, Tls};
 
-/// Converts a whole spec. For example, `müller.example` becomes `xn--mller-kva.example`, and `get` becomes `GET`.
+/// Normalizes a whole spec. For example, `müller.example` becomes `xn--mller-kva.example`, and `get` becomes `GET`.
 pub(crate) fn normalize_spec(spec: &mut AppSpec) {
     apply_listener_defaults(spec);
-    // Unless every port is UDP, this is what is done anyway.
+    // Unless every port is UDP, `auto` already means a TCP check.
     if spec.check.kind == CheckKind::Tcp && !spec.is_udp() {
         spec.check.kind = CheckKind::Auto;
     }
@@ -35,7 +35,7 @@ pub(crate) fn normalize_spec(spec: &mut AppSpec) {
     for route in &mut spec.route {
         let Match { host: hosts, methods, .. } = &mut route.matches;
         hosts.iter_mut().for_each(normalize_host_or_address);
-        // There is no method in lower case (RFC 9110 §9.1).
+        // Methods are upper case by convention (RFC 9110 §9.1).
         methods.iter_mut().for_each(|method| method.make_ascii_uppercase());
         route
             .redirect
@@ -45,7 +45,8 @@ pub(crate) fn normalize_spec(spec: &mut AppSpec) {
     }
 }
 
-/// Gives each port what the app says of all of them. TLS that no port has stays, for `validate` to find.
+/// Moves the app-level `hosts`, `tls` and `redirect_https` into the listeners that do not set their own. If no listener
+/// uses TLS, the app-level `tls` is kept so that `validate` reports it.
 pub(crate) fn apply_listener_defaults(spec: &mut AppSpec) {
     let hosts = mem::take(&mut spec.hosts);
     let tls = spec.tls.take();
@@ -71,7 +72,7 @@ pub(crate) fn apply_listener_defaults(spec: &mut AppSpec) {
     spec.tls = tls.filter(|_| !is_used);
 }
 
-/// Returns a host name as it is in requests and in DNS (RFC 5891), or unchanged if it has no such form.
+/// Returns the ASCII (IDNA) form of a host name, as used in requests and DNS (RFC 5891), or the input if it has none.
 pub(crate) fn to_ascii_host(name: &str) -> Cow<'_, str> {
     if name.is_ascii() {
         return Cow::Borrowed(name);
@@ -83,8 +84,8 @@ pub(crate) fn to_ascii_host(name: &str) -> Cow<'_, str> {
     }
 }
 
-/// Returns an IPv6 address, with or without brackets, as it is in `Host`: in brackets, and in the form of RFC 5952. An
-/// IPv4-mapped one becomes the IPv4 address. `None`: the text is no IPv6 address.
+/// Normalizes an IPv6 address, with or without brackets, to its form in the `Host` header: RFC 5952 in brackets. An
+/// IPv4-mapped address becomes the IPv4 address. Returns `None` if the text is not an IPv6 address.
 pub(crate) fn ipv6_host(text: &str) -> Option<String> {
     let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
     Some(match bare.parse::<Ipv6Addr>().ok()?.to_canonical() {
@@ -158,7 +159,7 @@ mod tests {
         let json =
             r#"{"name":"web","listen":[{"port":80,"protocol":"http","hosts":["[0::1]"]}],"targets":["a:1"]}"#;
         let violations = validate(&AppSpec::from_json(json.as_bytes()).unwrap());
-        assert_eq!(violations[0].help.as_deref(), Some("write \"[::1]\", as clients ask for it"));
+        assert_eq!(violations[0].help.as_deref(), Some("write \"[::1]\", the form that clients send"));
     }
 
     #[test]

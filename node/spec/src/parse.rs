@@ -1,4 +1,4 @@
-//! Parses files into specs, or finds everything that is wrong with them.
+//! Parses files into specs, collecting all errors.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -23,7 +23,7 @@ use crate::{
 
 const VERSION: i64 = 1;
 
-/// A text with the name by which people know it, such as its file name.
+/// A source text with a display name, such as its file name.
 #[derive(Clone, Copy, Debug)]
 pub struct Source<'a> {
     pub name: &'a str,
@@ -47,48 +47,51 @@ struct File {
 enum Shape {
     /// A whole file: `version = 1` and an `[[app]]` for each app.
     File,
-    /// A single app with nothing around it, as a fleet stores it and `flotilla app get -o json` prints it.
+    /// A single app without a wrapper, as the fleet stores it and `flotilla app get -o json` prints it.
     App,
-    /// A list of such apps.
+    /// A list of apps without a wrapper.
     List,
 }
 
-/// Everything that texts have in them.
+/// The parsed contents of a set of spec files.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Specs {
     pub apps: Vec<AppSpec>,
-    /// How the region orders certificates; `None` = the texts say nothing about it.
+    /// The ACME settings of the region; `None` if no file has an `[acme]` table.
     pub acme: Option<Acme>,
     /// The modules of filters that were read from files.
     pub modules: Modules,
 }
 
-/// What a file has in it, or why it cannot be had.
+/// The contents of a file, or the reason why it could not be read.
 pub type FileRead = Result<Vec<u8>, String>;
 
 /// Modules by their digests.
 pub type Modules = BTreeMap<ModuleDigest, Arc<[u8]>>;
 
-/// Returns the apps of one text. If the text cannot be parsed, only that is reported. If values have the wrong shape,
-/// all of them are. Otherwise, the errors are everything that `validate` finds and all conflicts between the apps.
+/// Parses the apps of one source text. If it has syntax errors, only those are reported. Otherwise, if values have the
+/// wrong type or structure, all of those are reported. Otherwise, the errors are everything that `validate` finds and
+/// all conflicts between the apps.
 pub fn parse(text: &str, format: Format) -> Result<Vec<AppSpec>, Vec<Diagnostic>> {
     parse_all(&[Source { name: "", text, format }]).map_err(|errors| errors.into_iter().flatten().collect())
 }
 
-/// Returns the apps of all texts, which will be applied together, in their order. On an error, there is a list of
-/// mistakes for each text.
+/// Parses the apps of several sources that will be applied together, in order. On failure, returns a list of
+/// diagnostics for each source.
 pub fn parse_all(sources: &[Source<'_>]) -> Result<Vec<AppSpec>, Vec<Vec<Diagnostic>>> {
     parse_specs(sources).map(|specs| specs.apps)
 }
 
-/// Returns the same as [`parse_all`], and what the texts say about the whole region.
+/// Like [`parse_all`], but also returns the settings for the whole region.
 pub fn parse_specs(sources: &[Source<'_>]) -> Result<Specs, Vec<Vec<Diagnostic>>> {
-    parse_with_files(sources, &|_, _, _| Err("only `flotilla` itself reads files beside a spec".to_owned()))
+    parse_with_files(sources, &|_, _, _| {
+        Err("only the `flotilla` CLI can read files referenced by a spec".to_owned())
+    })
 }
 
-/// Returns the same as [`parse_specs`], and takes over the files that specs name. `read_file` is asked for them by the
-/// index of the source, the name as it is written there, and the most bytes that the file may have; its error says why it
-/// cannot be had.
+/// Like [`parse_specs`], but also loads the files that the specs refer to. `read_file` is called with the index of the
+/// source, the file name as written there, and the maximum size in bytes; its error explains why the file could not be
+/// read.
 pub fn parse_with_files(
     sources: &[Source<'_>],
     read_file: &dyn Fn(usize, &str, usize) -> FileRead,
@@ -98,7 +101,7 @@ pub fn parse_with_files(
     let mut apps = Vec::new();
     let mut acme: Option<Acme> = None;
     let mut modules = Modules::new();
-    // The origin of each app: the index of its text, and its index in there.
+    // The origin of each app: the index of its source, and its index within that source.
     let mut origins = Vec::new();
     for (number, source) in sources.iter().enumerate() {
         let read = document(source).and_then(|document| {
@@ -152,7 +155,7 @@ pub fn parse_with_files(
             let (other, at) = span_of(first, "name");
             let line = line_ends[other].partition_point(|end| *end < at.start) + 1;
             violation.help = Some(match number == other {
-                true => format!("the first one is in line {line}"),
+                true => format!("the first one is on line {line}"),
                 false => format!("the first one is in {}, line {line}", sources[other].name),
             });
             findings[number].push(Finding::violation(span, violation));
@@ -177,7 +180,7 @@ fn document(source: &Source<'_>) -> Result<Node, Vec<Finding>> {
     Ok(document)
 }
 
-/// Reads the files that a spec names, and puts texts in their place, and the digests of modules.
+/// Reads the files that a spec refers to. Error pages are inlined, and module file names are replaced by digests.
 fn load_referenced_files(
     app: &mut AppSpec,
     modules: &mut Modules,
@@ -187,10 +190,10 @@ fn load_referenced_files(
     for (index, page) in app.error_page.iter_mut().enumerate() {
         let Some(file) = page.file.take() else { continue };
         let text = read(&file, MAX_PAGE_BYTES)
-            .and_then(|bytes| String::from_utf8(bytes).map_err(|_| format!("`{file}` is no text in UTF-8")));
+            .and_then(|bytes| String::from_utf8(bytes).map_err(|_| format!("`{file}` is not valid UTF-8")));
         let reason = match text {
             _ if !page.body.is_empty() => {
-                "the page has a `body` already: take one of the two away".to_owned()
+                "the page has both `body` and `file`: remove one of them".to_owned()
             }
             Ok(text) if text.is_empty() => format!("`{file}` is empty"),
             Ok(text) => {
@@ -199,7 +202,7 @@ fn load_referenced_files(
             }
             Err(reason) => reason,
         };
-        // Something must be there, so that no further mistake is reported.
+        // Use a placeholder body, so that validation does not report a second error.
         page.body = "?".to_owned();
         let path = format!("error_page[{index}].file");
         violations.push(Violation { path, code: WRONG_VALUE, message: reason, help: None });
@@ -222,7 +225,7 @@ fn load_referenced_files(
             Err(message) => {
                 let path = format!("filter[{index}].wasm");
                 violations.push(Violation { path, code: WRONG_VALUE, message, help: None });
-                // No further mistake is to be reported.
+                // Use a placeholder digest, so that validation does not report a second error.
                 ModuleDigest([0; 32])
             }
         };
@@ -231,7 +234,7 @@ fn load_referenced_files(
     violations
 }
 
-/// What is wrong with `[acme]`. `other`: the one of an earlier text.
+/// Validates an `[acme]` table. `other` is the table from an earlier source, if any.
 fn validate_acme(document: &Node, acme: &Acme, other: Option<&Acme>) -> Option<Finding> {
     let violation = |field: &str, message: &str, help: &str| {
         let path = if field.is_empty() { "acme".to_owned() } else { format!("acme.{field}") };
@@ -240,7 +243,11 @@ fn validate_acme(document: &Node, acme: &Acme, other: Option<&Acme>) -> Option<F
         Finding::violation(span, Violation { path, code: WRONG_VALUE, message, help })
     };
     if other.is_some_and(|other| other != acme) {
-        return Some(violation("", "another file says something else about `[acme]`", "a region has one"));
+        return Some(violation(
+            "",
+            "another file has different `[acme]` settings",
+            "a region has only one `[acme]` table",
+        ));
     }
     acme.find_error().map(|(field, message, help)| violation(field, message, help))
 }
@@ -253,7 +260,7 @@ fn decode_apps(text: &str, document: &Node) -> Result<(Vec<AppSpec>, Option<Acme
         Shape::File => decode(document).map(|File { app, acme, .. }| (app, acme)),
         Shape::List => decode(document).map(|apps| (apps, None)),
         Shape::App => {
-            // The version was checked before, and is no field of an app.
+            // The version was already checked, and is not a field of an app.
             if let Some(version) = document.get("version") {
                 version.is_skipped.set(true);
             }
@@ -286,8 +293,9 @@ fn check_version(document: &Node) -> Result<(), Vec<Finding>> {
     match version {
         Some(VERSION) | None => Ok(()),
         Some(version) => {
-            let message =
-                format!("version {version} of the spec language is not known to this version of flotilla");
+            let message = format!(
+                "version {version} of the spec language is not supported by this version of flotilla"
+            );
             let help = Some("write `version = 1`".to_owned());
             Err(vec![Finding { span: node.span.clone(), code: WRONG_VERSION, message, help }])
         }
@@ -301,12 +309,12 @@ struct AppConflict {
     violation: Violation,
 }
 
-/// A port of apps that are applied together.
+/// The use of one port by apps that are applied together.
 struct PortClaims<'a> {
     /// Index of the first app that has the port.
     first: usize,
     settings: &'a Listen,
-    /// Index of the app that each name on the port belongs to.
+    /// Index of the app that owns each host name on the port.
     owners: HashMap<String, usize>,
 }
 
@@ -321,7 +329,7 @@ pub fn conflicts(apps: &[AppSpec]) -> Vec<(usize, Violation)> {
 fn find_conflicts(apps: &[AppSpec]) -> Vec<AppConflict> {
     let mut found = Vec::new();
     let mut report = |first: usize, second: usize, path: String, message| {
-        // Where they never meet each may have the port.
+        // Apps that can never be placed on the same node may use the same port.
         if path != "name" && are_disjoint(&apps[first].placement, &apps[second].placement) {
             return;
         }
@@ -333,20 +341,20 @@ fn find_conflicts(apps: &[AppSpec]) -> Vec<AppConflict> {
     };
     let mut names = HashMap::new();
     let mut ports: HashMap<(IpAddr, u16, bool), PortClaims<'_>> = HashMap::new();
-    // The first app on each UDP port, and whether it is there for HTTP/3.
+    // The first app on each UDP port, and whether it uses the port for HTTP/3.
     let mut udp_owners: HashMap<(IpAddr, u16), (usize, bool)> = HashMap::new();
     for (index, app) in apps.iter().enumerate() {
         let named = *names.entry(&app.name).or_insert(index);
         if named != index {
             report(named, index, "name".to_owned(), format!("another app is named `{}` too", app.name));
-            // This is most likely a copy of the first app, so its other conflicts with it say nothing new.
+            // This is most likely a copy of the first app, so further conflicts with it would be redundant.
             continue;
         }
         for (at, listen) in app.listen.iter().enumerate().filter(|(_, listen)| listen.port != 0) {
             let PortClaims { first, settings, owners } = ports
                 .entry((listen.address, listen.port, listen.protocol == Protocol::Udp))
                 .or_insert_with(|| PortClaims { first: index, settings: listen, owners: HashMap::new() });
-            // A difference within one app is a mistake of that app, which `validate` reports.
+            // A mismatch within one app is an error of that app, which `validate` reports.
             let mismatch = settings_mismatch(settings, listen).filter(|_| *first != index);
             let taken = claims(app, listen).into_iter().find_map(|host| {
                 let owner = *owners.entry(host.clone()).or_insert(index);
@@ -374,8 +382,8 @@ fn find_conflicts(apps: &[AppSpec]) -> Vec<AppConflict> {
     found
 }
 
-/// Finds the place of a violation that was found later. The text is the one that the app came from, `index` its number
-/// there.
+/// Converts a violation that was found after parsing to a diagnostic with its source location. `text` is the source of
+/// the app, and `index` is the app's position in it.
 pub fn locate_violation(text: &str, format: Format, index: usize, violation: Violation) -> Diagnostic {
     let span = match Node::parse(text, format) {
         Ok(document) => locate(&document, index, &violation.path),
@@ -401,6 +409,6 @@ fn no_app() -> Violation {
         path: "app".to_owned(),
         code: MISSING,
         message: "there is no app in the file".to_owned(),
-        help: Some("an app begins with the line `[[app]]`, its `name`, `listen` and `targets`".to_owned()),
+        help: Some("start an app with `[[app]]`, followed by its `name`, `listen` and `targets`".to_owned()),
     }
 }

@@ -1,18 +1,18 @@
-//! Rules for apps that share a port: the names that each claims there, and the settings that must be equal.
+//! Rules for apps that share a port: the host names that each app claims, and the settings that must match.
 
 use std::collections::BTreeSet;
 
 use crate::{AppSpec, Listen, Placement, Protocol, Tls};
 
-/// Claim for all names that no other app claims.
+/// The claim of the default app on a port: all host names that no other app claims.
 pub const ANY_HOST: &str = "*";
 
-/// Name of the pool that `targets` define. It gets everything that no route takes.
+/// Name of the pool that `targets` defines. It receives all traffic that matches no route.
 pub(crate) const DEFAULT_POOL: &str = "default";
 
-/// Returns the names that an app claims on a port, in lower case and without a trailing dot. These are the hosts of
-/// `listen`. If there are none, they are the hosts of the routes, if every route has some and nothing serves other
-/// requests. Otherwise it is [`ANY_HOST`].
+/// Returns the host names that an app claims on a port, in lower case and without a trailing dot. These are the hosts
+/// of `listen`. If it has none, they are the hosts of the routes, provided that every route has some and there is no
+/// default pool. Otherwise the result is [`ANY_HOST`].
 pub fn claims(app: &AppSpec, listen: &Listen) -> BTreeSet<String> {
     if !listen.hosts.is_empty() {
         return listen.hosts.iter().map(|host| normalize_host(host)).collect();
@@ -30,8 +30,9 @@ pub fn claims(app: &AppSpec, listen: &Listen) -> BTreeSet<String> {
     app.route.iter().flat_map(|route| &route.matches.host).map(|host| normalize_host(host)).collect()
 }
 
-/// The reason why nobody else can have the UDP port beside a port with HTTP/3, and the way out. [`settings_mismatch`] does not
-/// know it, because it compares entries of one port.
+/// The error message and hint for a UDP port that conflicts with an HTTP/3 listener of the same number.
+/// [`settings_mismatch`] does not detect this conflict, because it compares only listeners of the same port and
+/// transport.
 pub const HTTP3_TAKES_UDP: &str =
     "HTTP/3 takes the UDP port of the same number: take another port, or leave `http3` out";
 
@@ -40,7 +41,7 @@ fn normalize_host(host: &str) -> String {
     host.strip_suffix('.').map_or(host.clone(), str::to_owned)
 }
 
-/// Returns the reason why two apps cannot share a port even while both are being changed; `None` if they can.
+/// Returns the reason why two apps cannot share a port, not even temporarily while both are updated; `None` if they can.
 pub fn conflict(one: &Listen, other: &Listen) -> Option<&'static str> {
     if one.address != other.address {
         return Some("they listen at different addresses there");
@@ -51,7 +52,7 @@ pub fn conflict(one: &Listen, other: &Listen) -> Option<&'static str> {
     (one.tls.is_some() != other.tls.is_some()).then_some("one ends TLS there and the other does not")
 }
 
-/// Returns the reason why nodes before version 0.3, which have one set of TLS settings for a port, cannot serve both.
+/// Returns the reason why nodes older than 0.3, which have one TLS configuration per port, cannot serve both listeners.
 pub fn tls_mismatch(one: &Listen, other: &Listen) -> Option<&'static str> {
     let settings = |tls: &Tls| Tls {
         certificate: Vec::new(),
@@ -64,7 +65,7 @@ pub fn tls_mismatch(one: &Listen, other: &Listen) -> Option<&'static str> {
     (!is_same).then_some("their TLS settings there differ: only certificates may")
 }
 
-/// Returns the reason why two apps cannot share a port, whatever names they claim; `None` if they can.
+/// Returns the reason why two apps cannot share a port, regardless of the hosts they claim; `None` if they can.
 pub fn settings_mismatch(one: &Listen, other: &Listen) -> Option<&'static str> {
     if let Some(reason) = conflict(one, other) {
         return Some(reason);
@@ -76,7 +77,7 @@ pub fn settings_mismatch(one: &Listen, other: &Listen) -> Option<&'static str> {
     (!is_same).then_some("they differ in `proxy_protocol` or `trusted_proxies` there")
 }
 
-/// No node can have both: their regions differ, or the value that each wants of a label.
+/// Whether no node can match both placements: they have no region in common, or require different values for a label.
 pub(crate) fn are_disjoint(one: &Placement, other: &Placement) -> bool {
     let is_anywhere = one.regions.is_empty() || other.regions.is_empty();
     let share_region = is_anywhere || one.regions.iter().any(|region| other.regions.contains(region));

@@ -1,4 +1,4 @@
-//! All fields with their defaults, for people to read.
+//! The spec reference for users: all fields with their defaults.
 
 /// A spec in TOML with all fields. Optional ones are commented out.
 pub const REFERENCE: &str = include_str!("reference.toml");
@@ -25,7 +25,7 @@ mod tests {
         acme: Acme,
     }
 
-    /// Returns all lines with the optional fields activated. Prose stays a comment.
+    /// Returns all lines with the optional fields uncommented. Prose stays a comment.
     fn uncommented_lines() -> Vec<&'static str> {
         let uncomment = |line: &'static str| match line.strip_prefix('#') {
             Some(field) if !field.is_empty() && !field.starts_with(' ') => field,
@@ -109,7 +109,7 @@ mod tests {
         assert!(checked > 100, "{checked} defaults");
     }
 
-    /// Returns the other values that a comment lists for a field, as in `or "v1", "v2": why`.
+    /// Returns the alternative values that a comment lists for a field, as in `or "v1", "v2": reason`.
     fn alternative_values(comment: &str) -> Vec<&str> {
         let list = comment.strip_prefix("or ").or_else(|| Some(comment.split_once("; or ")?.1));
         let Some(mut rest) = list else { return Vec::new() };
@@ -127,7 +127,7 @@ mod tests {
         }
     }
 
-    /// Checks that the parser and the validator accept the values, whatever they mean together.
+    /// Checks that the parser and the validator accept each value, ignoring conflicts between them.
     #[track_caller]
     fn assert_accepted(lines: &[&str], what: &str) {
         let file = read(lines).unwrap_or_else(|errors| panic!("{what}: {errors:?}"));
@@ -140,7 +140,7 @@ mod tests {
     #[test]
     fn documented_values_are_accepted() {
         let lines = uncommented_lines();
-        assert_accepted(&lines, "as it is shown");
+        assert_accepted(&lines, "the unmodified reference");
         let mut checked = 0;
         for (index, line) in lines.iter().enumerate().filter(|(_, line)| key(line).is_some()) {
             let (field, comment) = line.split_once(" # ").unwrap_or((line, ""));
@@ -202,7 +202,7 @@ mod tests {
             let children =
                 headers.iter().filter_map(|(_, other)| other.strip_prefix(table)?.strip_prefix('.'));
             shown.extend(children.map(|child| child.split('.').next().unwrap()));
-            // Capitalised fields are those of another program's files.
+            // Capitalised fields are aliases for fproxy's format.
             for field in expected.iter().filter(|field| !field.starts_with(char::is_uppercase)) {
                 assert!(shown.contains(field), "[{table}] has `{field}`, which reference.toml does not show");
             }

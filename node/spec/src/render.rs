@@ -1,4 +1,4 @@
-//! Writes specs as a person would: without fields that have their default.
+//! Renders specs as TOML, YAML or JSON for users, omitting fields that have their default value.
 
 use std::{fmt::Write as _, slice};
 
@@ -9,22 +9,23 @@ use crate::{
     document::{Node, Value, resolve_plain},
 };
 
-/// Returns a whole file with one app. It reads back as the same value.
+/// Renders a TOML file with one app. Parsing it returns the same spec.
 pub fn to_toml(spec: &AppSpec) -> String {
     file_to_toml(slice::from_ref(spec))
 }
 
-/// Returns a whole file: `version`, and an `[[app]]` for each app.
+/// Renders a TOML file: `version`, and an `[[app]]` for each app.
 pub fn file_to_toml(app: &[AppSpec]) -> String {
     #[derive(Serialize)]
     struct File<'a> {
         version: u32,
         app: &'a [AppSpec],
     }
-    toml::to_string_pretty(&File { version: 1, app }).expect("every value of a spec has a form in TOML")
+    toml::to_string_pretty(&File { version: 1, app })
+        .expect("every value of a spec can be represented in TOML")
 }
 
-/// Returns a whole file with one app, in YAML.
+/// Renders a YAML file with one app.
 pub fn to_yaml(spec: &AppSpec) -> String {
     file_to_yaml(slice::from_ref(spec))
 }
@@ -32,22 +33,22 @@ pub fn to_yaml(spec: &AppSpec) -> String {
 pub fn file_to_yaml(apps: &[AppSpec]) -> String {
     let mut text = "version: 1\napp:\n".to_owned();
     for spec in apps {
-        let json = String::from_utf8(spec.to_json()).expect("JSON is text");
-        let app = Node::parse(&json, Format::Json).expect("it was written as JSON");
+        let json = String::from_utf8(spec.to_json()).expect("JSON is UTF-8");
+        let app = Node::parse(&json, Format::Json).expect("canonical JSON parses");
         text.push_str("  - ");
         write_yaml_value(&app.value, 4, &mut text);
     }
     text
 }
 
-/// A whole file in JSON, with a line for each app.
+/// Renders a JSON file with one line per app.
 pub fn file_to_json(apps: &[AppSpec]) -> String {
-    let app = |spec: &AppSpec| String::from_utf8(spec.to_json()).expect("JSON is text");
+    let app = |spec: &AppSpec| String::from_utf8(spec.to_json()).expect("JSON is UTF-8");
     let apps: Vec<String> = apps.iter().map(app).collect();
     format!("{{\"version\":1,\"app\":[\n{}\n]}}\n", apps.join(",\n"))
 }
 
-/// Writes a value that is indented by `indent` spaces. Its first line has already begun.
+/// Writes a value in YAML block style, indented by `indent` spaces. The caller has already started its first line.
 fn write_yaml_value(value: &Value, indent: usize, text: &mut String) {
     let write_indent = |text: &mut String, at: usize| {
         if at > 0 {
@@ -92,14 +93,13 @@ fn write_yaml_value(value: &Value, indent: usize, text: &mut String) {
             text.push('\n');
         }
         Value::Null | Value::Plain(_) | Value::Date => text.push_str("null\n"),
-        Value::Bool(flag) => writeln!(text, "{flag}").expect("a String takes all text"),
-        Value::Integer(number) => writeln!(text, "{number}").expect("a String takes all text"),
-        Value::Float(number) => writeln!(text, "{number}").expect("a String takes all text"),
+        Value::Bool(flag) => writeln!(text, "{flag}").expect("writing to a String cannot fail"),
+        Value::Integer(number) => writeln!(text, "{number}").expect("writing to a String cannot fail"),
+        Value::Float(number) => writeln!(text, "{number}").expect("writing to a String cannot fail"),
     }
 }
 
-/// Writes a text without quotes if every version of YAML reads it as that text, and otherwise as in JSON, of which YAML
-/// is a superset.
+/// Writes a string without quotes if every YAML version reads it back unchanged, and otherwise double-quoted with escapes.
 fn write_yaml_string(value: &str, text: &mut String) {
     let is_word = value.starts_with(|first: char| first.is_ascii_alphabetic())
         && value.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte));
@@ -119,7 +119,7 @@ fn write_yaml_string(value: &str, text: &mut String) {
             ' '..='~' | '\u{a0}'..='\u{2027}' | '\u{202a}'..='\u{d7ff}' | '\u{e000}'..='\u{fdff}' => {
                 text.push(character)
             }
-            other => write!(text, "\\U{:08X}", u32::from(other)).expect("a String takes all text"),
+            other => write!(text, "\\U{:08X}", u32::from(other)).expect("writing to a String cannot fail"),
         }
     }
     text.push('"');

@@ -1,7 +1,7 @@
-//! Lists everything outside itself that a spec refers to, so that it can be authorized. PURE.
+//! Lists all external resources that a spec refers to, so that access to them can be authorized. PURE.
 //!
-//! Every type of the spec is taken apart without `..` or a `_` arm, so a new field or variant does not compile until it
-//! is classified here.
+//! Every spec type is destructured without `..` or a `_` arm, so a new field or variant does not compile until it is
+//! classified here.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -23,7 +23,7 @@ pub struct Reference<'a> {
     pub resource: Resource<'a>,
 }
 
-/// Something of the fleet, its nodes or their network that an app uses.
+/// A resource of the fleet, its nodes or their network that an app uses.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Resource<'a> {
     /// A fixed port. Ports that the fleet chooses are not listed.
@@ -32,9 +32,9 @@ pub enum Resource<'a> {
     Host(String),
     /// All hosts on this fixed port that no other app names.
     DefaultHost(u16),
-    /// Whichever certificate of the fleet or the node a client requests.
+    /// Any certificate of the fleet or the node, selected by the client's SNI.
     AnyCertificate,
-    /// Whichever certificates of the fleet or the node cover these hosts, or else any other.
+    /// The certificates of the fleet or the node that cover these hosts, with any other certificate as the fallback.
     CertificateOfHosts(Vec<String>),
     /// A certificate of the fleet, or else of the node's certificate directory.
     Certificate(&'a str, Usage),
@@ -49,7 +49,7 @@ pub enum Resource<'a> {
     Containers(Vec<&'a str>),
     /// A program in the node's directory of probe commands.
     Command(&'a str),
-    /// A log file or syslog receiver, as the spec writes it.
+    /// A log file or syslog server, as written in the spec.
     LogOutput(String),
     Module(ModuleDigest),
     /// A layer, signer or source of targets that is compiled into the nodes.
@@ -61,17 +61,17 @@ pub enum Resource<'a> {
 /// What an app does with a certificate, secret or file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Usage {
-    /// Verifies peers with it: a CA bundle or a CRL.
+    /// The app verifies peers with it: a CA bundle or a CRL.
     TrustAnchor,
-    /// Verifies passwords or tokens with it.
+    /// The app verifies passwords or tokens with it.
     Credentials,
-    /// Presents it to clients of the hosts that the listener names.
+    /// The app presents the certificate to clients of the hosts that the listener names.
     ServeHosts,
-    /// Presents it to clients of any host.
+    /// The app presents the certificate to clients of any host.
     ServeAnyHost,
-    /// Presents it to targets.
+    /// The app presents the certificate to targets, as a client certificate.
     ClientIdentity,
-    /// Sends its content to clients or targets, or compares requests with it.
+    /// The app sends its content to clients or targets, or matches requests against it.
     Content,
 }
 
@@ -357,7 +357,7 @@ impl<'a> Collector<'a> {
     }
 
     fn probe(&mut self, probe: &'a Probe) {
-        // Other probes enter at the app's own ports.
+        // Probes other than commands connect to the app's own ports.
         let Probe {
             name: _,
             kind: _,

@@ -1,5 +1,5 @@
-//! Finds secrets in texts where they do not belong. A spec is replicated, stored, printed and logged, so many people
-//! know what it contains. A private key in a spec is therefore refused, and no message repeats it.
+//! Detects and masks secrets in text. A spec is replicated, stored, printed and logged, so its contents are widely
+//! visible. A private key in a spec is therefore rejected, and no message echoes it.
 
 use std::{borrow::Cow, sync::LazyLock};
 
@@ -14,18 +14,18 @@ mod references;
 pub use redact::redact;
 pub use references::{header_secrets, secrets};
 
-/// Matches a private key in its armour (RFC 7468), complete or cut off, or without it. Without it, the first bytes
-/// identify a key: only a key, and no certificate, is a sequence that begins with a version (PKCS #1, PKCS #8, SEC 1).
+/// Matches a private key in PEM (RFC 7468), complete or truncated, or as bare base64. A bare key is recognised by its
+/// first bytes: keys, unlike certificates, are an ASN.1 sequence that begins with a version (PKCS #1, PKCS #8, SEC 1).
 const PRIVATE_KEY: &str = r"(?s:BEGIN [A-Z0-9 ]*PRIVATE KEY.*?(?:END [A-Z0-9 ]*PRIVATE KEY|\z))|M(?:II[\w+/]{2}[AQgw]IBA[A-D]|I[E-H][\w+/]AgE[AB]|[A-H][\w+/]CAQ[AE])(?:[\w+/=]|\s|\\[nr]){16,}";
 /// Matches a password hash as crypt(3), `htpasswd` and LDAP write it.
 const HASH: &str = r#"\$(?:2[abxy]|apr1|[1567y]|argon2\w*)\$[^\s"',:]{8,}|\{S?SHA\}[\w+/=]{20,}"#;
-/// Names of fields with text for people, which may contain certificates and signatures.
+/// Names of free-text fields, which may contain certificates and signatures.
 const FREE_TEXT_FIELDS: [&str; 3] = ["body", "description", "labels"];
 
 static PRIVATE_KEY_REGEX: LazyLock<Regex> =
-    LazyLock::new(|| Regex::new(PRIVATE_KEY).expect("it is a constant"));
+    LazyLock::new(|| Regex::new(PRIVATE_KEY).expect("the pattern is valid"));
 static SECRET_REGEX: LazyLock<Regex> =
-    LazyLock::new(|| Regex::new(&format!("{PRIVATE_KEY}|{HASH}")).expect("they are constants"));
+    LazyLock::new(|| Regex::new(&format!("{PRIVATE_KEY}|{HASH}")).expect("the patterns are valid"));
 
 /// Replaces every byte of private keys and password hashes in a text by an asterisk. Lines and lengths stay the same.
 pub fn mask(text: &str) -> Cow<'_, str> {
@@ -36,20 +36,21 @@ pub fn mask(text: &str) -> Cow<'_, str> {
     })
 }
 
-/// Matches what may give somebody access: keys and hashes as above, credentials of HTTP and of URLs, JSON Web Tokens,
-/// tokens of clusters, values of fields and parameters that are called secrets, and queries.
+/// Matches credentials other than keys and hashes: HTTP authorization values, user info in URLs, JWTs, cluster tokens,
+/// values of fields and parameters with names like `password`, and query strings.
 const CREDENTIAL: &str = r#"(?i:\b(?:bearer|basic)\s+)[\w.~+/=-]{6,}|\beyJ[\w-]{6,}\.[\w-]+\.[\w-]*|\bflotilla-[0-9a-f]{8,}-[0-9a-f]{8,}|://[^/\s"@]+@|\?[\w%.~+-]+=[^\s"']*|(?i:["']?[\w-]*(?:authorization|cookie|password|passwd|secret|api[-_]?key|token)[\w-]*["']?\s*[:=]\s*)"[^"]+""#;
 
-static CREDENTIAL_REGEX: LazyLock<Regex> =
-    LazyLock::new(|| Regex::new(&format!("{PRIVATE_KEY}|{HASH}|{CREDENTIAL}")).expect("they are constants"));
+static CREDENTIAL_REGEX: LazyLock<Regex> = LazyLock::new(|| {
+    Regex::new(&format!("{PRIVATE_KEY}|{HASH}|{CREDENTIAL}")).expect("the patterns are valid")
+});
 
-/// Replaces everything in a text that may give somebody access by asterisks, for texts that go to strangers. More is lost
-/// than has to be: names of files that are called secrets, for example.
+/// Replaces all possible credentials in a text by asterisks, for text that is shared with third parties. It errs on the
+/// side of removing too much, such as the file name in a field named `secret`.
 pub fn scrub(text: &str) -> Cow<'_, str> {
     CREDENTIAL_REGEX.replace_all(text, "***")
 }
 
-/// Finds the content of a file where the name of one belongs, in a spec in its canonical form.
+/// Searches a spec in canonical JSON for a private key, or for PEM data outside the free-text fields.
 pub(crate) fn find_inline_pem(spec: &[u8]) -> Option<Violation> {
     let text = std::str::from_utf8(spec).ok()?;
     if !text.contains("-----BEGIN ") && !PRIVATE_KEY_REGEX.is_match(text) {
@@ -60,7 +61,7 @@ pub(crate) fn find_inline_pem(spec: &[u8]) -> Option<Violation> {
     Some(if is_key { private_key_violation(path) } else { inline_pem_violation(path) })
 }
 
-/// Finds the first such value, and leaves its place in `path`. Returns true for a private key.
+/// Finds the first private key or misplaced PEM data, and leaves its location in `path`. Returns true for a private key.
 fn find(value: &Value, path: &mut String, is_free_text: bool) -> Option<bool> {
     let length = path.len();
     match value {
@@ -95,11 +96,11 @@ fn find(value: &Value, path: &mut String, is_free_text: bool) -> Option<bool> {
     None
 }
 
-/// Message for a value that is no bcrypt hash. It is most likely the password itself.
+/// Message for a value that is not a bcrypt hash. Such a value is most likely the plaintext password.
 pub(crate) const NOT_BCRYPT_MESSAGE: &str = "this is not a bcrypt hash of 60 characters";
 const PRIVATE_KEY_MESSAGE: &str =
-    "a private key is in here, and what is in a spec is known to every node and to all who may read it";
-const PRIVATE_KEY_HELP: &str = "keep it in a file on each node, and name the file: `{ cert = \"/etc/tls/web.pem\", key = \"/etc/tls/web.key\" }`";
+    "the spec contains a private key, which would be visible to every node and every user who can read it";
+const PRIVATE_KEY_HELP: &str = "store it in a file on each node and refer to that: `{ cert = \"/etc/tls/web.pem\", key = \"/etc/tls/web.key\" }`";
 
 fn private_key_violation(path: String) -> Violation {
     Violation {
@@ -111,13 +112,13 @@ fn private_key_violation(path: String) -> Violation {
 }
 
 fn inline_pem_violation(path: String) -> Violation {
-    let message = "this is the content of a file, and its name belongs here".to_owned();
-    let help = "keep it in a file on each node, and write the path of that".to_owned();
+    let message = "expected a file name, found the contents of a file".to_owned();
+    let help = "store it in a file on each node, and write the path of that file".to_owned();
     Violation { path, code: WRONG_VALUE, message, help: Some(help) }
 }
 
-/// Removes secrets from diagnostics before people see them. If there is a private key in the text, only that is
-/// reported. No line with a secret is shown, and none with a password in place of its hash.
+/// Removes secrets from diagnostics before they are shown. If the text contains a private key, only that is reported.
+/// Source lines with a secret, or with a plaintext password in place of a hash, are not shown.
 pub(crate) fn redact_diagnostics(text: &str, diagnostics: Vec<Diagnostic>) -> Vec<Diagnostic> {
     if diagnostics.is_empty() {
         return diagnostics;
@@ -182,7 +183,7 @@ mod tests {
                     format!("listen = [1]\naccess = {{ jwt = {{ jwks = \"{written}\" }} }}"),
                     format!("listen = [1]\ndescription = \"{written}\""),
                     format!("listen = [1]\nlabels = {{ \"{written}\" = \"a\" }}"),
-                    // These are not even of the right shape, or no TOML at all.
+                    // These have the wrong type, or are not even valid TOML.
                     format!("listen = \"{written}\""),
                     format!("balance = \"{written}\""),
                     format!("listen = [1]\nroute = \"\n{}\"", written.replace("\\n", "\n")),
@@ -190,12 +191,12 @@ mod tests {
                     let text = format!("[[app]]\nname = \"web\"\ntargets = [\"a:1\"]\n{field}\n");
                     let diagnostics = parse(&text, Format::Toml).unwrap_err();
                     let shown = format!("{diagnostics:?}");
-                    assert!(shown.contains("a private key is in here"), "{field}: {shown}");
+                    assert!(shown.contains("the spec contains a private key"), "{field}: {shown}");
                     assert!(diagnostics.iter().all(|one| one.span.is_none() && one.line >= 4), "{shown}");
                     assert!(!shown.contains(&key[12..40]), "{shown}");
                 }
             }
-            // The same keys in a spec that comes over the API.
+            // The same keys in a spec that is submitted through the API.
             let spec =
                 format!(r#"{{"name":"web","listen":[1],"access":{{"basic":{{"file":"{armoured}"}}}}}}"#);
             let violations = validate(&AppSpec::from_json(spec.as_bytes()).unwrap());
@@ -228,7 +229,7 @@ mod tests {
         assert!(app(&format!("description = \"{certificate}\"")).is_ok());
         let diagnostics =
             app(&format!("access = {{ jwt = {{ jwks = \"a\", ca = \"{certificate}\" }} }}")).unwrap_err();
-        assert_eq!(diagnostics[0].message, "this is the content of a file, and its name belongs here");
+        assert_eq!(diagnostics[0].message, "expected a file name, found the contents of a file");
     }
 
     #[test]

@@ -1,8 +1,8 @@
-//! The written form of the types: tables without the fields that have their default, and short forms such as `9000`,
-//! `"http:8080"`, `"/healthz"` and `"all"`.
+//! Serde implementations for the spec types: tables that omit fields with default values, and short forms such as
+//! `9000`, `"http:8080"`, `"/healthz"` and `"all"`.
 //!
-//! Reading is strict: unknown keys are refused. It never uses `untagged`, which would lose the place and the reason of
-//! an error inside a table.
+//! Deserialization is strict: unknown keys are rejected. It never uses `untagged`, which would lose the location and
+//! the cause of an error inside a table.
 
 use std::fmt;
 
@@ -61,8 +61,8 @@ mod log;
 mod rollout;
 mod route;
 
-/// Reads a type for which numbers are text as well, as in `certificate: 2027`. Only the reader of this crate makes that
-/// difference.
+/// Deserializes a type that accepts numbers as strings, as in `certificate: 2027`. Only this crate's own deserializer
+/// does that conversion.
 fn deserialize_numbers_as_strings<'de, D: Deserializer<'de>, V: Visitor<'de>>(
     deserializer: D,
     visitor: V,
@@ -299,7 +299,7 @@ pub(crate) fn one_or_many<'de, D: Deserializer<'de>>(deserializer: D) -> Result<
     impl<'de> Visitor<'de> for CertificatesVisitor {
         type Value = Vec<Certificate>;
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            f.write_str("a certificate's name, a table of `cert` and `key`, or a list of these")
+            f.write_str("a certificate name, a table with `cert` and `key`, or a list of these")
         }
         fn visit_str<E: de::Error>(self, name: &str) -> Result<Vec<Certificate>, E> {
             Ok(vec![Certificate::Named(name.to_owned())])
@@ -330,7 +330,7 @@ impl<'de> Deserialize<'de> for Certificate {
         impl<'de> Visitor<'de> for CertificateVisitor {
             type Value = Certificate;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a certificate's name or a table of `cert` and `key`")
+                f.write_str("a certificate name or a table with `cert` and `key`")
             }
             fn visit_str<E: de::Error>(self, name: &str) -> Result<Certificate, E> {
                 Ok(Certificate::Named(name.to_owned()))
@@ -358,7 +358,7 @@ impl<'de> Deserialize<'de> for Wasm {
         impl Visitor<'_> for WasmVisitor {
             type Value = Wasm;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("the name of a file, or `sha256:` with a digest")
+                f.write_str("a file name, or `sha256:` followed by a digest")
             }
             fn visit_str<E: de::Error>(self, text: &str) -> Result<Wasm, E> {
                 match text.starts_with(wasm::DIGEST_PREFIX) {
@@ -468,7 +468,7 @@ impl<'de> Deserialize<'de> for RetryOn {
         impl Visitor<'_> for RetryOnVisitor {
             type Value = RetryOn;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a word such as \"connect\" or a status code")
+                f.write_str("a retry condition such as \"connect\" or a status code")
             }
             fn visit_str<E: de::Error>(self, text: &str) -> Result<RetryOn, E> {
                 const WORDS: [&str; 6] =

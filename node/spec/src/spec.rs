@@ -1,5 +1,5 @@
-//! The types of an app spec. Every field here has an effect. A field that nothing acts on yet is not here, so a spec
-//! that uses it is refused and not silently ignored.
+//! The types of an app spec. Every field here has an effect. Unimplemented fields are left out, so a spec that uses one
+//! is rejected instead of silently ignored.
 
 use std::collections::BTreeMap;
 
@@ -48,47 +48,47 @@ pub struct AppSpec {
     /// Name of the app: a DNS label, unique in the fleet.
     #[serde(alias = "Name")]
     pub name: AppName,
-    /// Free text for people.
+    /// Free-form description.
     #[serde(default)]
     pub description: String,
-    /// Free labels for people; nothing acts on them.
+    /// Free-form labels for the user; they have no effect on traffic.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
     /// Ports that the app listens on; at least one.
     #[serde(default, alias = "Ports")]
     pub listen: Vec<Listen>,
-    /// Host names that the app serves on all ports of HTTP or TLS that name none. Only files have them: a parsed spec has
-    /// them in `listen`.
+    /// Default host names for all HTTP and TLS listeners that do not set their own. Only in spec files: parsing moves
+    /// them into `listen`.
     #[serde(default)]
     pub hosts: Vec<String>,
-    /// TLS of all ports that end TLS and say no more. Only files have it, like `hosts`.
+    /// Default settings for all TLS listeners that do not set their own. Only in spec files, like `hosts`.
     #[serde(default)]
     pub tls: Option<Tls>,
     /// Targets of the default pool; at least one unless every route names a pool.
     #[serde(default, alias = "Targets")]
     pub targets: Vec<Target>,
-    /// Further pools of targets by name, for routes.
+    /// Additional named pools of targets, which routes can refer to.
     #[serde(default)]
     pub pool: BTreeMap<String, Pool>,
     /// How the host names of targets are resolved.
     #[serde(default)]
     pub resolve: Resolve,
-    /// How requests and sessions are spread over the targets of a pool.
+    /// How requests and sessions are load-balanced across the targets of a pool.
     #[serde(default)]
     pub balance: Balance,
     /// Health check of each target.
     #[serde(default)]
     pub check: Check,
-    /// Test requests of the user, sent through the app itself.
+    /// User-defined readiness and liveness probes, which are sent through the app itself.
     #[serde(default)]
     pub probe: Vec<Probe>,
-    /// When targets are ejected because requests and sessions fail there.
+    /// Outlier detection: when targets are ejected because of failed requests and sessions.
     #[serde(default)]
     pub outlier: Outlier,
     /// Circuit breaker for targets; `None` = off.
     #[serde(default)]
     pub breaker: Option<Breaker>,
-    /// When HTTP requests are tried again.
+    /// Retry policy for HTTP requests.
     #[serde(default)]
     pub retry: Retry,
     #[serde(default)]
@@ -98,25 +98,25 @@ pub struct AppSpec {
     /// Connections to targets.
     #[serde(default)]
     pub upstream: UpstreamOptions,
-    /// Routes for HTTP requests, or for server names if all ports are TCP. The first one that matches counts.
+    /// Routes for HTTP requests, or for SNI names if all ports are TCP. The first match wins.
     #[serde(default)]
     pub route: Vec<Route>,
     /// Whether paths are matched, rewritten and forwarded exactly as the client sent them, without normalisation.
     #[serde(default)]
     pub raw_paths: bool,
-    /// Redirect to https of all ports of plain HTTP that say no more. Only files have it, like `hosts`.
+    /// Default HTTPS redirect for all plain HTTP listeners that do not set their own. Only in spec files, like `hosts`.
     #[serde(default)]
     pub redirect_https: RedirectHttps,
-    /// Header fields of all responses.
+    /// Header changes that apply to all responses.
     #[serde(default)]
     pub response_headers: ResponseHeaders,
-    /// Rules for who may use the app.
+    /// Access control.
     #[serde(default)]
     pub access: Access,
     /// Compression of responses; `None` = off.
     #[serde(default)]
     pub compression: Option<Compression>,
-    /// Pages that clients get with errors.
+    /// Custom error pages.
     #[serde(default)]
     pub error_page: Vec<ErrorPage>,
     /// Filters that requests and responses pass through, in order, before the layers.
@@ -125,7 +125,7 @@ pub struct AppSpec {
     /// Access log; `None` = off.
     #[serde(default)]
     pub log: Option<Log>,
-    /// Traces of requests; `None` = off.
+    /// Request tracing; `None` = off.
     #[serde(default)]
     pub trace: Option<Trace>,
     #[serde(default)]
@@ -134,7 +134,7 @@ pub struct AppSpec {
     /// registers them.
     #[serde(default)]
     pub layers: Vec<String>,
-    /// Choice of the nodes that carry the app.
+    /// Which nodes run the app.
     #[serde(default)]
     pub placement: Placement,
     /// How a new generation of the app is rolled out.
@@ -147,9 +147,10 @@ pub struct AppSpec {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Compression {
-    /// Compression level of gzip, from 1 (fast) to 9 (small). The others have the level that takes about as long.
+    /// gzip compression level, from 1 (fast) to 9 (small). The other codings use the level that takes about as long.
     pub level: u32,
-    /// Codings to compress with. Of those that a client likes alike, it gets the first one.
+    /// Content codings, in order of preference. The order breaks ties between codings that a client accepts with equal
+    /// weight.
     pub codings: Vec<ContentCoding>,
     /// Smallest response to compress, in bytes.
     #[serde(deserialize_with = "units::size")]
@@ -158,7 +159,7 @@ pub struct Compression {
     pub types: Vec<String>,
 }
 
-/// A way to compress responses.
+/// A content coding for compressing responses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ContentCoding {

@@ -1,6 +1,6 @@
-//! The written form of durations, sizes and status codes: `"1m30s"`, `"64KiB"`, `"200-399"`.
+//! Parses and formats durations, sizes and status codes: `"1m30s"`, `"64KiB"`, `"200-399"`.
 //!
-//! Text that is written here reads back as exactly the same value.
+//! Formatted values parse back to exactly the same value.
 
 use std::{
     fmt,
@@ -23,7 +23,7 @@ pub(crate) fn format_duration(duration: Duration) -> String {
 ///
 /// # Errors
 ///
-/// Says what is wrong with the text and how a duration is written.
+/// Returns a message that describes the problem and the expected format.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     if let Some(number) = without_unit(text) {
         return if number == 0 { Ok(Duration::ZERO) } else { Err(missing_unit_message("duration", number)) };
@@ -35,7 +35,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         return Err(format!("`{text}` is too long for a duration"));
     }
     match humantime::parse_duration(text) {
-        // The library takes `M` for a month, but people mean minutes.
+        // humantime reads `M` as months, but users mean minutes.
         Ok(_) if text.contains('M') => {
             Err(format!("`{text}` is in months: write \"{}\" for minutes", text.replace('M', "m")))
         }
@@ -46,7 +46,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Returns the number if the text has nothing else.
+/// Returns the number if the text consists only of digits.
 fn without_unit(text: &str) -> Option<u64> {
     let text = text.trim();
     let is_number = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
@@ -55,7 +55,7 @@ fn without_unit(text: &str) -> Option<u64> {
 
 fn missing_unit_message(what: &str, number: u64) -> String {
     let (small, large) = if what == "size" { ("B", "KiB") } else { ("s", "ms") };
-    format!("a {what} needs its unit: write \"{number}{small}\" or \"{number}{large}\"")
+    format!("a {what} needs a unit: write \"{number}{small}\" or \"{number}{large}\"")
 }
 
 /// Writes a size in the largest unit that divides it, so that nothing is rounded.
@@ -72,7 +72,7 @@ pub(crate) fn format_size(bytes: u64) -> String {
 ///
 /// # Errors
 ///
-/// Says what is wrong with the text and how a size is written.
+/// Returns a message that describes the problem and the expected format.
 pub fn parse_size(text: &str) -> Result<u64, String> {
     if let Some(number) = without_unit(text) {
         return if number == 0 { Ok(0) } else { Err(missing_unit_message("size", number)) };
@@ -83,31 +83,31 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
     }
 }
 
-/// Parses a port from text, which a number in quotes is in any format.
+/// Parses a port from a string, such as a quoted number. Leading zeros and a `+` sign are rejected.
 pub(crate) fn parse_port(text: &str) -> Result<u16, String> {
     match text.parse() {
         Ok(port) if text == format!("{port}") => Ok(port),
-        Ok(port) => Err(format!("`{text}` is another number for some: write {port}")),
+        Ok(port) => Err(format!("`{text}` has a leading zero or a sign: write {port}")),
         Err(_) => Err(format!("`{text}` is not a port (0 to 65535)")),
     }
 }
 
-/// Parses an address of this machine. Names are refused, because they could stand for several addresses.
+/// Parses an IP address to bind to. Host names are rejected, because they may resolve to several addresses.
 pub(crate) fn parse_address(text: &str) -> Result<IpAddr, String> {
     let inner = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
     match (inner.parse(), inner.parse::<SocketAddr>()) {
         (Ok(address), _) => Ok(address),
         (Err(_), _) if text == "*" => Ok(IpAddr::from([0u16; 8])),
         (Err(_), _) if text.eq_ignore_ascii_case("localhost") => {
-            Err("`localhost` is a name, and this is an address: write \"127.0.0.1\" or \"::1\"".to_owned())
+            Err("`localhost` is a host name, not an IP address: write \"127.0.0.1\" or \"::1\"".to_owned())
         }
         (Err(_), Ok(socket_addr)) => Err(format!(
-            "`{text}` has a port, too: write \"{}\" and `port = {}`",
+            "`{text}` includes a port: write \"{}\" and `port = {}`",
             socket_addr.ip(),
             socket_addr.port()
         )),
         (Err(_), Err(_)) => {
-            Err(format!("`{text}` is not an address: write \"127.0.0.1\", or \"::\" for all of the node"))
+            Err(format!("`{text}` is not an address: write \"127.0.0.1\", or \"::\" for all interfaces"))
         }
     }
 }
@@ -165,7 +165,8 @@ impl Serialize for StatusesText<'_> {
     }
 }
 
-/// Parses `10.0.0.0/8`, or a single address. Bits behind the prefix length are refused: one of the two is a mistake.
+/// Parses a CIDR such as `10.0.0.0/8`, or a single address. Host bits are rejected: either the address or the prefix
+/// length is wrong.
 fn parse_network(text: &str) -> Result<IpNet, String> {
     let network = match (text.parse::<IpNet>(), text.parse::<IpAddr>()) {
         (Ok(network), _) => network,
@@ -176,7 +177,7 @@ fn parse_network(text: &str) -> Result<IpNet, String> {
     };
     match network.trunc() {
         truncated if truncated == network => Ok(network),
-        truncated => Err(format!("`{text}` has bits behind its length: write \"{truncated}\"")),
+        truncated => Err(format!("`{text}` has host bits set: write \"{truncated}\"")),
     }
 }
 
@@ -314,14 +315,14 @@ mod tests {
         }
         assert_eq!(parse_duration("1.5s"), Ok(Duration::from_millis(1500)));
         for (text, expected) in [
-            ("30", "a duration needs its unit: write \"30s\" or \"30ms\""),
+            ("30", "a duration needs a unit: write \"30s\" or \"30ms\""),
             ("10M", "`10M` is in months: write \"10m\" for minutes"),
         ] {
             assert_eq!(parse_duration(text), Err(expected.to_owned()));
         }
         assert_eq!(parse_size("0"), Ok(0));
         assert_eq!(parse_size("10MB"), Ok(10_000_000));
-        assert_eq!(parse_size("10"), Err("a size needs its unit: write \"10B\" or \"10KiB\"".to_owned()));
+        assert_eq!(parse_size("10"), Err("a size needs a unit: write \"10B\" or \"10KiB\"".to_owned()));
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! Checks everything about a spec that its types cannot express. Pure, so the leader uses it for specs that arrive over
-//! the API, with the same messages as for a file.
+//! Validates everything about a spec that its types cannot express. Validation is pure, so the leader also runs it on
+//! specs that arrive through the API, with the same messages as for a file.
 
 mod access;
 mod address;
@@ -30,7 +30,7 @@ use crate::{
     units::{format_duration, format_size},
 };
 
-/// One thing that is wrong with a spec.
+/// A validation error in a spec.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     /// Path of the field within the app's table, such as `listen[0].port`.
@@ -40,47 +40,47 @@ pub struct Violation {
     pub help: Option<String>,
 }
 
-/// Largest number of layers. Every request passes all of them, and so does its response.
+/// Largest number of layers. Every request and response passes through all of them.
 const MAX_LAYERS: usize = 20;
 /// Largest number of media types to compress. The type of every response is compared with each.
 const MAX_TYPES: usize = 50;
-/// Largest number of connections to open in advance, per target and worker. The targets have to keep them open although
-/// nobody uses them.
+/// Largest number of connections to open in advance, per target and worker. Targets must keep them open even while they
+/// are idle.
 const MAX_WARM: u32 = 1_000;
 /// Largest number of replicas, which is more than the nodes of a region.
 const MAX_REPLICAS: u32 = 10_000;
-/// Largest spec in bytes. Log entries and snapshots are made for this size.
+/// Largest spec, in bytes. Raft log entries and snapshots are designed for this size.
 const MAX_SPEC_BYTES: usize = 1 << 20;
 const MAX_TARGETS: usize = 10_000;
-/// Longest duration in a spec. It is far beyond use, and so short that the sum of two cannot overflow a clock.
+/// Longest duration in a spec. It exceeds any practical value, yet the sum of two cannot overflow a clock.
 const MAX_DURATION: Duration = Duration::from_secs(30 * 24 * 3600);
 const MIN_DURATION: Duration = Duration::from_millis(1);
-/// Longest time to connect to a target. An attempt without a limit would hold its session for ever.
+/// Longest connect timeout. Without a limit, a connection attempt could hold its session forever.
 const MAX_CONNECT: Duration = Duration::from_secs(300);
-/// Largest weight. Weights are compared and summed, and beyond this no ratio is finer in practice.
+/// Largest weight. Weights are compared and summed, and larger values add no useful precision.
 const MAX_WEIGHT: u32 = 65_535;
-/// Smallest and largest limit for a request head, in bytes. An HTTP/1 parser needs room for a request line and some
-/// fields.
+/// Smallest and largest limit for a request head, in bytes. The HTTP/1 parser needs space for a request line and some
+/// headers.
 const HEADER_BYTES: (u64, u64) = (8 << 10, 1 << 20);
-/// Smallest and largest limit for a request line, in bytes. The parser has no room for more.
+/// Smallest and largest limit for a request line, in bytes. The parser does not support longer lines.
 const REQUEST_LINE_BYTES: (u64, u64) = (1 << 10, 16 << 10);
 const MAX_HEADER_FIELDS: u32 = 100;
 /// Longest keepalive time. Linux counts these times in seconds up to 32,767, and probes up to 127 (tcp(7)).
 const MAX_KEEPALIVE: Duration = Duration::from_secs(9 * 3600);
 const MAX_KEEPALIVE_PROBES: u32 = 127;
 
-/// Returns everything that is wrong with a spec; empty if it is valid.
+/// Returns all validation errors of a spec; empty if it is valid.
 pub fn validate(spec: &AppSpec) -> Vec<Violation> {
     let json = spec.to_json();
     if let Some(violation) = secret::find_inline_pem(&json) {
-        // Other messages could repeat the secret.
+        // Other messages could echo the secret.
         return vec![violation];
     }
     let mut findings = Findings::default();
     let AppSpec {
-        // The type of the name already checks it.
+        // `AppName` is validated when it is parsed.
         name: _,
-        // This is free text, which counts for the size of the whole spec.
+        // Free text, limited only by the size of the whole spec.
         description: _,
         labels: _,
         listen,
@@ -88,7 +88,7 @@ pub fn validate(spec: &AppSpec) -> Vec<Violation> {
         tls,
         redirect_https: _,
         response_headers: _,
-        // `pools` looks at both.
+        // `validate_pools` checks both.
         targets: _,
         pool: _,
         resolve,
@@ -109,7 +109,7 @@ pub fn validate(spec: &AppSpec) -> Vec<Violation> {
         filter: _,
         log,
         trace,
-        // Every word of it has a meaning.
+        // Every value is valid.
         metrics: _,
         layers,
         placement,
@@ -118,8 +118,8 @@ pub fn validate(spec: &AppSpec) -> Vec<Violation> {
     listen::validate(listen, &mut findings);
     if tls.is_some() {
         findings
-            .add("tls", CONTRADICTION, "no port of the app ends TLS")
-            .help("listen on \"https:443\", or on \"tls:PORT\" for what is not HTTP");
+            .add("tls", CONTRADICTION, "`tls` is set, but no port of this app terminates TLS")
+            .help("listen on \"https:443\", or on \"tls:PORT\" for protocols other than HTTP");
     }
     let has_http = listen.iter().any(|listen| listen.protocol == Protocol::Http);
     let target_count = validate_pools(spec, &mut findings);
@@ -141,7 +141,7 @@ pub fn validate(spec: &AppSpec) -> Vec<Violation> {
         findings.add(
             "raw_paths",
             CONTRADICTION,
-            "`raw_paths` applies to requests, and no port of this app is HTTP",
+            "`raw_paths` applies to HTTP requests, but this app has no HTTP port",
         );
     }
     if let Some(compression) = compression {
@@ -155,19 +155,23 @@ pub fn validate(spec: &AppSpec) -> Vec<Violation> {
     if let Some(trace) = trace {
         log::validate_sample_rate("trace.sample", trace.sample, &mut findings);
         if !has_http && !listen.is_empty() {
-            findings.add("trace", CONTRADICTION, "traces are of requests, and no port of this app is HTTP");
+            findings.add(
+                "trace",
+                CONTRADICTION,
+                "tracing applies to HTTP requests, but this app has no HTTP port",
+            );
         }
     }
     validate_layers(layers, &mut findings);
     if !layers.is_empty() && !has_http && !listen.is_empty() {
-        findings.add("layers", CONTRADICTION, "layers are for requests, and no port of this app is HTTP");
+        findings.add("layers", CONTRADICTION, "layers apply to HTTP requests, but this app has no HTTP port");
     }
     access::validate(spec, &mut findings);
     validate_placement(placement, &mut findings);
     rollout::validate(rollout, target_count, &mut findings);
     let size = json.len();
     if size > MAX_SPEC_BYTES {
-        let message = format!("the spec is {size} bytes long; at most {MAX_SPEC_BYTES} are replicated");
+        let message = format!("the spec is {size} bytes long; the limit is {MAX_SPEC_BYTES}");
         findings.add("", TOO_LARGE, message);
     }
     findings.into()
@@ -187,7 +191,7 @@ fn validate_pools(spec: &AppSpec, findings: &mut Findings) -> usize {
         }
         validate_targets(&format!("{path}.targets"), &pool.targets, findings);
     }
-    // If every port is TCP, the routes are for names in TLS hellos; if there are HTTP ports, they are for requests.
+    // If every port is TCP, routes match the SNI of the TLS ClientHello; if there are HTTP ports, they match requests.
     let has_http = listen.iter().any(|listen| listen.protocol == Protocol::Http);
     let has_tcp = listen.iter().any(|listen| listen.protocol != Protocol::Http);
     let redirects = |listen: &Listen| listen.redirect_https != RedirectHttps::Off;
@@ -196,11 +200,11 @@ fn validate_pools(spec: &AppSpec, findings: &mut Findings) -> usize {
     if targets.is_empty() && needs_default {
         findings
             .add("targets", MISSING, "the app has no targets")
-            .help("name at least one: `targets = [\"10.0.0.11:3000\"]`");
+            .help("add at least one: `targets = [\"10.0.0.11:3000\"]`");
     }
     let count = targets.len() + pool.values().map(|pool| pool.targets.len()).sum::<usize>();
     if count > MAX_TARGETS {
-        let message = format!("{count} targets; an app has at most {MAX_TARGETS}");
+        let message = format!("too many targets: {count}; the limit is {MAX_TARGETS}");
         findings.add("targets", TOO_LARGE, message);
     }
     count
@@ -209,12 +213,12 @@ fn validate_pools(spec: &AppSpec, findings: &mut Findings) -> usize {
 fn validate_layers(layers: &[String], findings: &mut Findings) {
     for (index, layer) in layers.iter().enumerate() {
         if !balance::is_identifier(layer) {
-            let message = format!("`{layer}` names no layer: write letters, digits, `_` and `-`");
+            let message = format!("`{layer}` is not a valid layer name: use letters, digits, `_` and `-`");
             findings.add(&format!("layers[{index}]"), WRONG_VALUE, message);
         }
     }
     if layers.len() > MAX_LAYERS {
-        let message = format!("{} layers; at most {MAX_LAYERS}", layers.len());
+        let message = format!("too many layers: {}; the limit is {MAX_LAYERS}", layers.len());
         findings.add("layers", TOO_LARGE, message);
     }
 }
@@ -224,11 +228,11 @@ fn validate_targets(path: &str, targets: &[Target], findings: &mut Findings) {
         address::validate(&format!("{path}[{index}].address"), address, findings);
         findings.check_range(&format!("{path}[{index}].weight"), *weight, 0..=MAX_WEIGHT);
         if zone.as_deref() == Some("") {
-            findings.add(&format!("{path}[{index}].zone"), WRONG_VALUE, "a zone has a name");
+            findings.add(&format!("{path}[{index}].zone"), WRONG_VALUE, "a zone name must not be empty");
         }
     }
     if !targets.is_empty() && targets.iter().all(|target| target.backup) {
-        let message = "every target is a backup, and there is none that they could stand in for";
+        let message = "every target is a backup; at least one primary target is required";
         findings.add(path, CONTRADICTION, message);
     }
     if !targets.is_empty() && targets.iter().all(|target| target.weight == 0) {
@@ -282,7 +286,7 @@ fn validate_timeouts(timeouts: &Timeouts, findings: &mut Findings) {
     ] {
         findings.check_duration_or_off(&format!("timeouts.{name}"), *value, MAX_DURATION);
     }
-    // The default is not the user's choice: a shorter `request` simply ends the request first.
+    // Only an explicit value can conflict: with the default, a shorter `request` timeout simply expires first.
     let is_explicit = *response_header != Timeouts::default().response_header;
     if is_explicit && !request.is_zero() && response_header > request {
         let message = format!(
@@ -343,8 +347,9 @@ fn validate_upstream_options(upstream: &UpstreamOptions, findings: &mut Findings
     findings.check_range("upstream.max_idle", *max_idle, 0..=65_535);
     findings.check_range("upstream.warm", *warm, 0..=MAX_WARM);
     if warm > max_idle {
-        let message =
-            format!("`warm` ({warm}) must not be more than `max_idle` ({max_idle}): they would not be kept");
+        let message = format!(
+            "`warm` ({warm}) must not be more than `max_idle` ({max_idle}): the excess would be closed"
+        );
         findings.add("upstream.warm", CONTRADICTION, message);
     }
     findings.check_duration_or_off("upstream.idle_timeout", *idle_timeout, MAX_DURATION);
@@ -366,8 +371,8 @@ fn validate_compression(compression: &Compression, findings: &mut Findings) {
     findings.check_range("compression.level", *level, 1..=9);
     if codings.is_empty() {
         findings
-            .add("compression.codings", MISSING, "there is no coding to compress with")
-            .help("write `codings = [\"gzip\"]`, or take `compression` away");
+            .add("compression.codings", MISSING, "at least one content coding is required")
+            .help("write `codings = [\"gzip\"]`, or remove `compression`");
     }
     if (1..codings.len()).any(|index| codings[..index].contains(&codings[index])) {
         findings.add("compression.codings", DUPLICATE, "a coding is listed twice");
@@ -387,7 +392,7 @@ fn validate_compression(compression: &Compression, findings: &mut Findings) {
                     WRONG_VALUE,
                     format!("`{media_type}` is not a media type"),
                 )
-                .help("write \"text/html\", or \"text/*\" for all of a family");
+                .help("write \"text/html\", or \"text/*\" for all subtypes");
         }
     }
 }
@@ -405,7 +410,7 @@ fn validate_placement(placement: &Placement, findings: &mut Findings) {
     for (index, region) in regions.iter().enumerate() {
         let path = format!("placement.regions[{index}]");
         if region.is_empty() {
-            findings.add(&path, WRONG_VALUE, "a region has a name");
+            findings.add(&path, WRONG_VALUE, "a region name must not be empty");
         } else if !seen.insert(region) {
             findings.add(&path, DUPLICATE, format!("region `{region}` is listed twice"));
         }

@@ -1,20 +1,20 @@
-//! What a spec may ask for although its owner should think twice. PURE.
+//! Warnings about settings that are valid but risky. PURE.
 
 use crate::{AppSpec, ClientAuth, Listen, Protocol, RedirectHttps, Tls, UpstreamTls};
 
-/// Returns what is allowed and dangerous in a spec, a sentence each.
+/// Returns a one-sentence warning for each valid but risky setting in a spec.
 pub fn warnings(spec: &AppSpec) -> Vec<String> {
     let access = &spec.access;
     let tls: [(&str, &str, Option<&UpstreamTls>); 3] = [
         ("upstream.tls", "a target", spec.upstream.tls.as_ref()),
         (
             "access.forward.tls",
-            "the service that decides about requests",
+            "the authorization service",
             access.forward.as_ref().and_then(|service| service.tls.as_ref()),
         ),
         (
             "access.ext_authz.tls",
-            "the service that decides about requests",
+            "the authorization service",
             access.ext_authz.as_ref().and_then(|service| service.tls.as_ref()),
         ),
     ];
@@ -23,13 +23,13 @@ pub fn warnings(spec: &AppSpec) -> Vec<String> {
     tls.into_iter()
         .filter(|(_, _, tls)| is_insecure(*tls))
         .map(|(path, peer, _)| {
-            format!("`{path}` believes any certificate: whoever is on the way can pose as {peer} and read everything")
+            format!("`{path}` accepts any certificate: an on-path attacker can impersonate {peer} and read all traffic")
         })
         .chain(unauthenticated_ports(spec))
         .collect()
 }
 
-/// Warns of the plain ports of an app that requires client certificates on another port.
+/// Warns about the plaintext ports of an app that requires client certificates on another port.
 fn unauthenticated_ports(spec: &AppSpec) -> impl Iterator<Item = String> {
     let is_required = |tls: &Tls| tls.client_ca.is_some() && tls.client_auth == ClientAuth::Require;
     let requires_certificates = spec.listen.iter().filter_map(|listen| listen.tls.as_ref()).any(is_required);
@@ -62,7 +62,7 @@ mod tests {
         let [one] = &warnings_for("insecure_accept_any_certificate = true")[..] else {
             panic!("one warning")
         };
-        assert!(one.starts_with("`upstream.tls` believes any certificate"), "{one}");
+        assert!(one.starts_with("`upstream.tls` accepts any certificate"), "{one}");
         assert!(warnings_for("").is_empty());
         assert!(warnings_for("enabled = false, insecure_accept_any_certificate = true").is_empty());
     }

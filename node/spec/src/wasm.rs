@@ -1,21 +1,21 @@
-//! Modules of WebAssembly: the code of filters. They are named by their SHA-256, and checked as far as that is possible
-//! without running them.
+//! The WebAssembly modules that contain the code of filters. They are identified by their SHA-256 digest, and validated
+//! as far as possible without running them.
 
 use std::{fmt, str::FromStr};
 
 use sha2::{Digest as _, Sha256};
 
-/// Largest module, in bytes. Every node keeps it, and compiles it.
+/// Maximum size of a module, in bytes. Every node stores and compiles it.
 pub const MODULE_BYTES_MAX: usize = 16 << 20;
 
-/// Largest part in which a module is brought to a fleet, in bytes. A heartbeat waits for the entry of the log that is being
-/// written, and for the message that is under way, so both are small.
+/// Maximum size of one chunk of a module upload, in bytes. Raft heartbeats wait behind the log entry that is being
+/// written and the message that is in flight, so both must be small.
 pub const MODULE_PART_BYTES_MAX: usize = 128 << 10;
 
-/// How a digest begins where a file could be named as well.
+/// The prefix that distinguishes a digest from a file name.
 pub(crate) const DIGEST_PREFIX: &str = "sha256:";
 const MAGIC: &[u8] = b"\0asm";
-/// Version 1 of the binary format. Components have another number there.
+/// Version 1 of the binary format. Components have a different value here.
 const VERSION: &[u8] = &[1, 0, 0, 0];
 
 /// SHA-256 of a module. Written as `sha256:` with 64 hexadecimal digits.
@@ -45,7 +45,8 @@ impl FromStr for ModuleDigest {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let invalid = || format!("`{text}` is no digest: write `{DIGEST_PREFIX}` and 64 hexadecimal digits");
+        let invalid =
+            || format!("`{text}` is not a digest: write `{DIGEST_PREFIX}` followed by 64 hexadecimal digits");
         let digits =
             text.strip_prefix(DIGEST_PREFIX).filter(|digits| digits.len() == 64).ok_or_else(invalid)?;
         let mut digest = [0; 32];
@@ -57,11 +58,11 @@ impl FromStr for ModuleDigest {
     }
 }
 
-/// Checks that these bytes are a whole module.
+/// Checks that the bytes are a complete WebAssembly module in the binary format.
 ///
 /// # Errors
 ///
-/// Says what they are instead, as the end of a sentence that begins with their name.
+/// Describes the problem. The message continues a sentence that starts with the name of the module.
 pub fn check_module(bytes: &[u8]) -> Result<(), String> {
     if bytes.len() > MODULE_BYTES_MAX {
         return Err(format!("is larger than {} MiB", MODULE_BYTES_MAX >> 20));
@@ -70,27 +71,27 @@ pub fn check_module(bytes: &[u8]) -> Result<(), String> {
         return Err("is empty".to_owned());
     }
     if bytes.trim_ascii_start().starts_with(b"(module") {
-        return Err("is the text of a module: `wat2wasm` makes a module of it".to_owned());
+        return Err("is in the WebAssembly text format: convert it with `wat2wasm`".to_owned());
     }
     let Some((preamble, sections)) = bytes.split_at_checked(MAGIC.len() + VERSION.len()) else {
-        return Err("is no WebAssembly module, or the beginning of one".to_owned());
+        return Err("is too short to be a WebAssembly module".to_owned());
     };
     let (magic, version) = preamble.split_at(MAGIC.len());
     if magic != MAGIC {
-        return Err("is no WebAssembly module: those begin with `\\0asm`".to_owned());
+        return Err("is not a WebAssembly module: it does not begin with `\\0asm`".to_owned());
     }
     if version != VERSION {
-        return Err("is no module but a component, or of a later version: build it as a module for \
+        return Err("is a component or has an unsupported binary version: build it as a module for \
                     `wasm32-wasip1`"
             .to_owned());
     }
     match sections_are_complete(sections) {
         true => Ok(()),
-        false => Err("is cut off or damaged: its sections do not end where the file does".to_owned()),
+        false => Err("is truncated or damaged: its section lengths do not match the file size".to_owned()),
     }
 }
 
-/// Whether the sections fill the rest of the file. Each begins with a byte for its kind and the length of its content.
+/// Whether the sections exactly fill the rest of the file. Each begins with an id byte and the length of its content.
 fn sections_are_complete(mut sections: &[u8]) -> bool {
     while let [_kind, rest @ ..] = sections {
         let Some((length, rest)) = read_leb128(rest) else { return false };
@@ -100,7 +101,7 @@ fn sections_are_complete(mut sections: &[u8]) -> bool {
     true
 }
 
-/// Reads a number in LEB128, of at most 32 bits.
+/// Reads an unsigned LEB128 integer of at most 32 bits.
 fn read_leb128(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let mut length = 0;
     for (at, byte) in bytes.iter().take(5).enumerate() {
@@ -116,7 +117,7 @@ fn read_leb128(bytes: &[u8]) -> Option<(usize, &[u8])> {
 mod tests {
     use super::*;
 
-    /// The smallest module, and one with an empty section for types and one of 200 bytes that says nothing.
+    /// Returns the smallest valid module, and one with an empty type section and a 200-byte custom section.
     fn modules() -> [Vec<u8>; 2] {
         let small = [MAGIC, VERSION].concat();
         let large = [&small[..], &[1, 1, 0], &[0, 0xc8, 1], &[3; 200]].concat();
@@ -133,18 +134,18 @@ mod tests {
         let too_large = [small.clone(), vec![0; MODULE_BYTES_MAX]].concat();
         for (bytes, expected) in [
             (&b""[..], "is empty"),
-            (&small[..5], "the beginning of one"),
-            (b"#!/bin/sh\necho", "those begin with"),
+            (&small[..5], "too short to be"),
+            (b"#!/bin/sh\necho", "does not begin with"),
             (b"\n(module (func))", "wat2wasm"),
             (&component, "a component"),
             (&too_large, "larger than 16 MiB"),
-            (&[&large[..], &[0xff; 6]].concat(), "cut off or damaged"),
+            (&[&large[..], &[0xff; 6]].concat(), "truncated or damaged"),
         ] {
             let error = check_module(bytes).unwrap_err();
             assert!(error.contains(expected), "{error}");
         }
         for len in (9..11).chain(12..large.len()) {
-            assert!(check_module(&large[..len]).unwrap_err().contains("cut off"), "{len}");
+            assert!(check_module(&large[..len]).unwrap_err().contains("truncated"), "{len}");
         }
     }
 

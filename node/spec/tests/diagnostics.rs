@@ -1,5 +1,5 @@
-//! Every file in `testdata` next to what is said about it. `UPDATE=1 cargo test` writes the
-//! transcripts anew; the difference is then read before it is committed.
+//! Golden tests: each file in `testdata` has a transcript with its diagnostics next to it. `UPDATE=1 cargo test`
+//! regenerates the transcripts; review the diff before committing it.
 
 #![allow(clippy::unwrap_used, reason = "a test may fail")]
 
@@ -19,7 +19,7 @@ fn transcript(name: &str, text: &str) -> String {
     }
 }
 
-/// The first line that the span touches, with the span underlined.
+/// Renders a diagnostic with the first source line of its span underlined.
 fn render(text: &str, diagnostic: &Diagnostic) -> String {
     let Diagnostic { code, message, help, span, line, column } = diagnostic;
     let mut out = format!("{line}:{column} {code} {message}\n");

@@ -1,6 +1,6 @@
-//! Whatever a spec holds, what is written of it reads back as the same value.
+//! Round-trip tests: every spec deserializes to the value that it was serialized from.
 
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test may fail, and its clock is real")]
+#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests may panic and use real time")]
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
@@ -679,7 +679,7 @@ fn spec() -> impl Strategy<Value = AppSpec> {
     })
 }
 
-/// The parts of any spec that are valid whatever their value, and plain words for the others.
+/// A valid spec. It keeps the arbitrary parts that are valid for any value, and uses simple values for the others.
 fn valid_spec() -> impl Strategy<Value = AppSpec> {
     let listen = collection::btree_set(1_u16.., 1..4);
     let targets = collection::vec(("[a-z][a-z0-9]{0,9}", 1_u16.., 1_u32..=65_535), 1..4);
@@ -762,7 +762,7 @@ proptest! {
     #[test]
     fn every_spec_round_trips_through_toml(spec in spec()) {
         let text = to_toml(&spec);
-        // What the random values mean together is refused; their shape is not.
+        // The random values would fail validation, so only deserialize them.
         let back: File = toml::from_str(&text).unwrap_or_else(|error| panic!("{error}\n{text}"));
         prop_assert_eq!(&back.app[0], &spec);
     }
@@ -809,7 +809,7 @@ fn a_deeply_nested_file_is_rejected() {
     }
 }
 
-/// The time grows with the length of a file: with the square of it, this would take minutes.
+/// Parsing time must be linear in the file size. If it were quadratic, this test would take minutes.
 #[test]
 fn a_file_full_of_errors_is_parsed_in_linear_time() {
     let many = |one: &dyn Fn(usize) -> String| (0..30_000).map(one).collect::<String>();
@@ -834,8 +834,8 @@ fn a_file_full_of_errors_is_parsed_in_linear_time() {
             Format::Toml,
         ),
         ("pools without targets", app(&many(&|n| format!("[app.pool.p{n}]\n"))), Format::Toml),
-        ("apps of one name", many(&|_| app("")), Format::Toml),
-        ("no TOML at all", many(&|_| "= 1\n".to_owned()), Format::Toml),
+        ("duplicate app names", many(&|_| app("")), Format::Toml),
+        ("invalid TOML", many(&|_| "= 1\n".to_owned()), Format::Toml),
     ] {
         let started = std::time::Instant::now();
         let found = parse(&text, format).unwrap_err().len();

@@ -1,5 +1,5 @@
-//! Accepts connections to the admin port. With a certificate it serves TLS and plain HTTP on the same port, told apart by
-//! the first byte, so that health checks and local programs need no change.
+//! Accepts connections on the admin port. If a certificate is configured, the port serves both TLS and plain HTTP,
+//! detected by the first byte, so that health checks and local clients need no change.
 
 use std::{
     fmt, io,
@@ -47,13 +47,14 @@ pub(crate) struct AdminListener {
     tls: Option<TlsAcceptor>,
 }
 
-/// A connection that does its handshake on first use, in its own task, so that a slow client delays no other.
+/// An admin connection. The TLS handshake runs on first use, in the connection's own task, so that a slow client does
+/// not delay others.
 pub(crate) struct AdminStream {
     pub(crate) local: SocketAddr,
     stream: TryMaybeDone<BoxFuture<'static, io::Result<Stream>>>,
 }
 
-/// Looks a certificate of the fleet up for each handshake, so that an import or a renewal takes effect at once.
+/// Looks up a certificate of the fleet on each handshake, so that an import or a renewal takes effect immediately.
 struct FleetCertificate {
     shared: NodeContext,
     name: String,
@@ -113,7 +114,8 @@ impl fmt::Debug for FleetCertificate {
 
 impl ResolvesServerCert for FleetCertificate {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        // Whoever has the key can read the tokens of admins, and any team can import under a name that is free.
+        // Reject team-owned certificates: the private key exposes admin tokens, and any team can import a certificate
+        // under an unused name.
         let object = Object::Certificate(self.name.clone());
         let is_team_owned = self.shared.fleet().is_some_and(|fleet| fleet.teams.owner(&object).is_some());
         let entry = security::certificate_store().get(&self.name).filter(|_| !is_team_owned);
@@ -122,7 +124,7 @@ impl ResolvesServerCert for FleetCertificate {
         if key.is_none() && !was_missing {
             warn!(
                 certificate = self.name,
-                "failed to serve TLS on the admin port: the fleet does not have `[admin] certificate`, or a team owns it; see `flotilla cert import`"
+                "failed to serve TLS on the admin port: `[admin] certificate` is not in the fleet or is owned by a team; see `flotilla cert import`"
             );
         }
         key
@@ -162,7 +164,7 @@ impl AsyncWrite for AdminStream {
         ready!(self.poll_stream(context))?.poll_write(context, bytes)
     }
 
-    // Before the handshake nothing has been written, and a server that stops must not wait for a silent client.
+    // Nothing has been written before the handshake, and server shutdown must not wait for an idle client.
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.stream {
             TryMaybeDone::Done(stream) => Pin::new(stream).poll_flush(context),

@@ -1,7 +1,7 @@
 //! Serves ACME challenge responses.
 //!
-//! The proxy answers challenges on the ports of all apps. Where no app has the port that the CA connects to, this opens
-//! it; [`challenge::ports`] decides which, and with what settings.
+//! The proxy responds to challenges on the ports of all apps. If no app listens on the port that the CA connects to,
+//! this module opens it; [`challenge::ports`] decides which ports, and with what settings.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -17,11 +17,11 @@ use tracing::{info, warn};
 use super::translate::{self, NodeSettings};
 use crate::{certificates::challenge, security};
 
-/// Names under which the proxy has the challenge ports. No app can have them. There is one for each challenge type, so
-/// that a port which cannot be bound does not keep the other one closed.
+/// Reserved app names under which the challenge ports are registered with the proxy. There is one for each challenge
+/// type, so that failing to bind one port does not keep the other closed.
 const HTTP_APP: &str = "@acme";
 const TLS_APP: &str = "@acme-tls";
-/// A host that no client requests, so that apps may have the same port with any others.
+/// A host name that no client requests, so that apps can share the port with any other host names.
 const HOST: &str = "acme.invalid";
 
 type CertificateAndKey = (CertificateDer<'static>, PrivateKeyDer<'static>);
@@ -47,8 +47,8 @@ struct ChallengePorts {
 }
 
 impl ChallengeResponder {
-    /// Serves the challenge responses of the fleet's orders, and opens their ports. This comes before the node acts on
-    /// anything else, because the CA may connect as soon as the node reports that it has acted.
+    /// Installs the challenge responses for the fleet's ACME orders, and opens their ports. This runs before any other
+    /// change is applied, because the CA may connect as soon as the node reports its applied index.
     pub(super) async fn update(&mut self, fleet: &Fleet, me: NodeId, proxy: &Proxy, settings: &NodeSettings) {
         if !self.orders.ptr_eq(&fleet.orders) {
             self.orders = fleet.orders.clone();
@@ -152,7 +152,7 @@ fn self_signed_tls() -> anyhow::Result<proxy::TlsConfig> {
     })
 }
 
-/// The certificate that an authority wants to see (RFC 8737 §3). `answer`: the key authorization.
+/// Creates the self-signed certificate for a `tls-alpn-01` challenge (RFC 8737 §3).
 fn tls_alpn_certificate(host: &str, key_authorization: &str) -> anyhow::Result<CertificateAndKey> {
     let key = KeyPair::generate()?;
     let mut params = CertificateParams::new([host.to_owned()])?;

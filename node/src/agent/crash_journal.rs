@@ -1,22 +1,22 @@
-//! Remembers which generations this node has tried, and which it has survived.
+//! The crash journal: crash-loop protection that records which generations this node has activated and survived.
 //!
-//! A generation that crashes a node, or makes its traffic threads stand still, must not do it twice. So before a
-//! generation is prepared for the first time the node writes down that it is on trial, and after its bake that it
-//! survived. A process that starts and finds the first without the second was taken down meanwhile, and puts the
-//! blame there: it goes on with the generation before and rejects the blamed one, which turns the rollout back. A
-//! trial that ends with an orderly stop of the node proves nothing.
+//! A generation that crashes a node or stalls its worker threads must not do so twice. The node writes an `activating`
+//! record before it first prepares a generation, and a `survived` record after the bake. A process that starts and
+//! finds the first record without the second attributes the crash to that generation: it keeps serving the previous
+//! generation and rejects the new one, which rolls the rollout back. An activation that ends in a clean shutdown counts
+//! neither way.
 //!
-//! A machine that goes down takes the process with it, and no generation is to blame. So the journal has the boot id
-//! of the kernel, and under another boot id a generation that was on trial is tried again, but only once. A
-//! generation may bring the machine down as well, and in a container the boot id is that of the host: a generation
-//! that crashes, and is started on another host each time, would never be blamed. A container that is started again
-//! on the same host is a process like any other.
+//! A host failure also kills the process, through no fault of a generation. So the journal stores the kernel's boot id,
+//! and if the boot id has changed, an activating generation is retried, but only once. A generation may bring the host
+//! down too, and a container has the boot id of its host: without this limit, a generation that crashes and is
+//! restarted on a different host each time would never be rejected. A container restart on the same host is an ordinary
+//! process restart.
 //!
-//! A generation whose rollout completed was survived by the others, so it is tried again here: once at
-//! once, later after a pause that grows.
+//! If a generation's rollout has completed, the other nodes survived it, so it is retried on this node: immediately
+//! after the first crash, then with exponential backoff.
 //!
-//! The journal is a text file beside the store, a line per step, appended. Writing it survives the
-//! process at once; it is made to survive the machine in the background, because nothing waits for that.
+//! The journal is an append-only text file next to the store, with one record per line. A written record survives a
+//! process crash immediately. It is synced to disk in the background, because nothing needs to wait for that.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,18 +36,18 @@ use super::GenerationKey;
 const FILE_NAME: &str = "trials";
 /// File with the boot id, which is random and new whenever the kernel starts (random(4)).
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
-/// Beginning of the journal's line with the boot id. Older versions skip such a line.
+/// Prefix of the journal line that holds the boot id. Older versions skip this line.
 const BOOT_PREFIX: &str = "boot ";
-/// How long a generation waits for its next trial after the second crash; doubles with each further one.
+/// Backoff before a generation is retried after its second crash; doubles with each further crash.
 const BACKOFF_MIN: Duration = Duration::from_secs(10);
 const BACKOFF_MAX: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Activation {
     state: ActivationState,
-    /// Number of times that the node went down during trials of the generation.
+    /// Number of times that the node crashed while the generation was activating.
     crashes: u32,
-    /// Whether the machine went down during the generation's last trial, which was not held against it.
+    /// Whether the host rebooted during the generation's last activation, which was not counted as a crash.
     host_rebooted: bool,
 }
 
@@ -61,49 +61,49 @@ enum ActivationState {
 
 #[derive(Debug, Default)]
 pub(crate) struct CrashJournal {
-    /// The file with all steps; `None` if nothing is kept, as in tests of other things.
+    /// The open journal file; `None` if nothing is persisted, for example in tests or if the file cannot be written.
     writer: Option<JournalWriter>,
     activations: BTreeMap<GenerationKey, Activation>,
-    /// The generations that had crashes when the journal was read. No other can become a suspect in this process.
+    /// Generations that had crashes when the journal was read. No others can be added while this process runs.
     crashed: Vec<GenerationKey>,
 }
 
 #[derive(Debug)]
 struct JournalWriter {
     file: File,
-    /// Task that syncs the file, so that nobody who waits for traffic waits for the disk.
+    /// Tasks that sync the file in the background, so that serving traffic never waits for the disk.
     syncing: JoinSet<()>,
 }
 
-/// What a line of the journal says about a generation.
+/// One line of the journal about a generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum JournalRecord {
-    /// `activating`: the trial began.
+    /// `activating`: the node is about to prepare the generation.
     Activating,
-    /// `survived`: the generation passed its trial.
+    /// `survived`: the generation finished its bake.
     Survived,
-    /// `stopped`: the node ended in good order during the trial.
+    /// `stopped`: the node shut down cleanly while the generation was activating.
     Stopped,
-    /// `crashed n`: the number of crashes, as counted when the file was written anew.
+    /// `crashed n`: the number of crashes, as counted when the file was rewritten.
     Crashed(u32),
-    /// `spared`: the machine went down during the trial.
+    /// `spared`: the host rebooted while the generation was activating.
     Rebooted,
 }
 
 impl CrashJournal {
-    /// Reads the journal that the previous process left, and blames the generations that were on trial when it ended.
-    /// On a disk that takes nothing the trials of this process are not written down.
+    /// Reads the previous process's journal, and counts a crash for each generation that was activating when that
+    /// process died. If the disk is not writable, this process's records are not persisted.
     pub(crate) fn open(directory: &Path) -> Self {
         let boot = fs::read_to_string(BOOT_ID_PATH).unwrap_or_default();
         Self::open_with_boot_id(boot.trim(), directory)
     }
 
-    /// Reads the journal under the boot id `boot`, which is empty if it is unknown.
+    /// Opens the journal with `boot` as the current boot id, which is empty if it is unknown.
     fn open_with_boot_id(boot: &str, directory: &Path) -> Self {
         let path = directory.join(FILE_NAME);
         let text = fs::read_to_string(&path).unwrap_or_else(|error| {
             if error.kind() != io::ErrorKind::NotFound {
-                tracing::warn!(path = %path.display(), %error, "earlier trials cannot be read");
+                tracing::warn!(path = %path.display(), %error, "failed to read the crash journal");
             }
             String::new()
         });
@@ -113,7 +113,7 @@ impl CrashJournal {
         let writer = match rewrite(&path, boot, &activations) {
             Ok(file) => Some(JournalWriter { file, syncing: JoinSet::new() }),
             Err(error) => {
-                tracing::warn!(path = %path.display(), %error, "trials are not written down");
+                tracing::warn!(path = %path.display(), %error, "failed to write the crash journal; continuing without it");
                 None
             }
         };
@@ -125,8 +125,8 @@ impl CrashJournal {
         Self { writer, activations, crashed }
     }
 
-    /// Puts generations on trial that have not been survived here. When this returns, a crash of the process would be
-    /// noticed.
+    /// Marks generations as activating, unless this node has already survived them. Once this returns, a process crash
+    /// is detected at the next start.
     pub(crate) fn record_activating<'a>(
         &mut self,
         keys: impl IntoIterator<Item = &'a GenerationKey>,
@@ -168,7 +168,7 @@ impl CrashJournal {
         self.activations.values().any(|activation| activation.state == ActivationState::Activating)
     }
 
-    /// Generations that took the node down and have not been survived since.
+    /// Returns the generations that crashed the node and have not been retried since, each with its crash count.
     pub(crate) fn crashed_generations(&self) -> impl Iterator<Item = (&GenerationKey, u32)> {
         let has_crashed =
             |activation: &Activation| activation.crashes > 0 && activation.state == ActivationState::Untried;
@@ -178,7 +178,7 @@ impl CrashJournal {
             .map(|(key, activation)| (key, activation.crashes))
     }
 
-    /// Forgets the generations of these apps that nobody asks for any more.
+    /// Removes the generations of these apps that are no longer assigned to this node.
     pub(crate) fn retain_assigned(
         &mut self,
         apps: &BTreeSet<AppName>,
@@ -194,14 +194,14 @@ impl CrashJournal {
         let file = writer.file.try_clone()?;
         writer.syncing.spawn_blocking(move || {
             if let Err(error) = file.sync_data() {
-                tracing::warn!(%error, "the journal of trials is not on disk");
+                tracing::warn!(%error, "failed to sync the crash journal to disk");
             }
         });
         Ok(())
     }
 }
 
-/// Records the end of all trials: the node stops in good order, or at least its agent was told to.
+/// Writes a `stopped` record for each activating generation, because the node, or at least its agent, is stopping cleanly.
 impl Drop for CrashJournal {
     fn drop(&mut self) {
         if std::thread::panicking() {
@@ -216,13 +216,13 @@ impl Drop for CrashJournal {
         if let Some(writer) = &mut self.writer
             && let Err(error) = writer.file.write_all(lines.as_bytes())
         {
-            tracing::warn!(%error, "the next start will blame what was on trial");
+            tracing::warn!(%error, "failed to record the shutdown in the crash journal; it will count as a crash");
         }
     }
 }
 
-/// Why a generation may not be tried now; `None` if it may. `rollout` is the state of the rollout to it, `None` when
-/// that is long forgotten; `up` is how long this process has run. PURE.
+/// Returns why a crashed generation may not be retried now; `None` if it may. `rollout` is the state of its rollout, or
+/// `None` if that has been pruned; `uptime` is how long this process has been running. PURE.
 pub(crate) fn rejection_reason(
     crashes: u32,
     rollout: Option<RolloutState>,
@@ -241,7 +241,7 @@ pub(crate) fn rejection_reason(
     };
     let times = if crashes == 1 { "once".to_owned() } else { format!("{crashes} times") };
     if !survived_elsewhere {
-        return Some(format!("crash: the node went down {times} while it took this generation"));
+        return Some(format!("crash: the node went down {times} while activating this generation"));
     }
     let backoff = match crashes {
         0 | 1 => Duration::ZERO,
@@ -250,7 +250,7 @@ pub(crate) fn rejection_reason(
     let remaining = backoff.saturating_sub(uptime);
     (!remaining.is_zero()).then(|| {
         format!(
-            "crash: the node went down {times} while it took this generation; tried again in {} s",
+            "crash: the node went down {times} while activating this generation; retrying in {} s",
             remaining.as_secs()
         )
     })
@@ -258,7 +258,7 @@ pub(crate) fn rejection_reason(
 
 fn replay(text: &str) -> BTreeMap<GenerationKey, Activation> {
     let mut activations: BTreeMap<GenerationKey, Activation> = BTreeMap::new();
-    // A line without its end was being written when the process ended.
+    // A line without a newline is a torn write from when the process died.
     for (key, record) in
         text.split_inclusive('\n').filter(|line| line.ends_with('\n')).filter_map(parse_record)
     {
@@ -290,13 +290,13 @@ fn attribute_crashes(
         let crashes = activation.crashes + u32::from(!host_rebooted);
         *activation = Activation { state: ActivationState::Untried, crashes, host_rebooted };
         if host_rebooted {
-            tracing::info!(%app, %generation, "the machine went down while this was new: it is tried again");
+            tracing::info!(%app, %generation, "host rebooted while the generation was activating; retrying it");
         }
     }
     activations
 }
 
-/// Writes only the entries that still count, so that the file does not grow for ever.
+/// Rewrites the journal with only the records that still matter, so that the file does not grow without bound.
 fn rewrite(
     path: &PathBuf,
     boot: &str,
@@ -334,7 +334,7 @@ fn format_record(lines: &mut String, (app, generation): &GenerationKey, record: 
         JournalRecord::Crashed(times) => ("crashed", format!(" {times}")),
         JournalRecord::Rebooted => ("spared", String::new()),
     };
-    writeln!(lines, "{keyword} {app} {generation}{times}").expect("a String takes any text");
+    writeln!(lines, "{keyword} {app} {generation}{times}").expect("writing to a String cannot fail");
 }
 
 fn parse_record(line: &str) -> Option<(GenerationKey, JournalRecord)> {
@@ -364,7 +364,7 @@ mod tests {
         crash_journal.crashed_generations().map(|(key, crashes)| (key.1.0, crashes)).collect()
     }
 
-    /// Ends the trials as a crash of the process does, without a word.
+    /// Simulates a process crash, in which no `stopped` records are written.
     fn crash(crash_journal: CrashJournal) {
         std::mem::forget(crash_journal);
     }
@@ -382,9 +382,9 @@ mod tests {
         let mut crash_journal = open();
         assert_eq!(crash_counts(&crash_journal), [(7, 1)]);
         crash_journal.record_activating([&key(6), &key(7)]).unwrap();
-        assert!(!crash_journal.is_activating(&key(6)), "survived once is enough");
+        assert!(!crash_journal.is_activating(&key(6)), "a survived generation is not activating again");
         crash(crash_journal);
-        assert_eq!(crash_counts(&open()), [(7, 2)], "looking again does not count");
+        assert_eq!(crash_counts(&open()), [(7, 2)], "reopening the journal does not add a crash");
 
         let mut crash_journal = open();
         crash_journal.record_activating([&key(7)]).unwrap();
@@ -415,8 +415,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_host_reboot_counts_as_a_crash_only_the_second_time_in_a_row() {
-        /// Runs a trial that does not end under each boot id in turn. `crashes` lists the generations that are blamed
-        /// at the last one.
+        /// Crashes during an activation under each boot id in turn. `crashes` lists the expected generations and crash
+        /// counts at the last boot.
         fn check(boots: &[&str], crashes: &[(u64, u32)]) {
             let directory = tempfile::tempdir().unwrap();
             let mut crashed = Vec::new();
@@ -432,7 +432,7 @@ mod tests {
         check(&["a", "b"], &[]);
         check(&["a", "b", "b"], &[(7, 1)]);
         check(&["a", "b", "c"], &[(7, 1)]);
-        // Without a boot id the generation is blamed.
+        // Without a boot id, the crash counts against the generation.
         check(&["", ""], &[(7, 1)]);
         check(&["", "a"], &[(7, 1)]);
         check(&["a", ""], &[(7, 1)]);

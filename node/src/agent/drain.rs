@@ -1,21 +1,21 @@
-//! How this node treats its connections while it gives its traffic up. PURE but for `follow`.
+//! How this node handles client connections while it is draining. PURE except for `apply`.
 
 use std::time::Duration;
 
 use flotilla_proxy::Proxy;
 use flotilla_raft_store::{DrainPhase, Member, Timestamp};
 
-/// Longest time over which connections are asked to close, one after the other; an eighth of the time that the drain
-/// has if that is less. The nodes that they go to next should not meet them all at once.
+/// Maximum period over which graceful connection closes are spread, so that clients do not all reconnect to other nodes
+/// at once. The period is an eighth of the drain timeout if that is shorter.
 const SPREAD_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum DrainMode {
     #[default]
     Off,
-    /// Clients are asked to go with their next response.
+    /// Connections are closed after their next response, staggered over `spread`.
     Graceful { spread: Duration },
-    /// What is still open ends now. `since` tells one drain from the next.
+    /// Remaining connections are closed immediately. `since` distinguishes one drain from the next.
     ForceClose { since: Timestamp },
 }
 
@@ -30,7 +30,7 @@ pub(super) fn desired_mode(member: Option<&Member>) -> DrainMode {
     }
 }
 
-/// Does what is wanted, unless it was the last thing done.
+/// Applies the `wanted` drain mode to the proxy, unless it is already applied.
 pub(super) fn apply(proxy: &Proxy, wanted: DrainMode, applied: &mut DrainMode) {
     if wanted == *applied {
         return;

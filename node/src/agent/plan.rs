@@ -1,9 +1,9 @@
-//! The plan of a node: what it does next, and what it reports. PURE: desired and running in, actions and reports out.
+//! Plans a node's next actions and builds its reports. PURE: desired and running state in, actions and reports out.
 //!
-//! Applying a plan twice changes nothing. A node that boots with nothing running prepares and serves in one go: what
-//! served before the restart serves after it, checked or not. A generation that takes an app's traffic is let go only
-//! when its successor has taken it: a node that was away while a rollout completed, and cannot prepare what serves
-//! elsewhere, goes on with what it has.
+//! Applying a plan twice changes nothing. A node that boots with nothing running prepares and serves in one step:
+//! generations that served before the restart serve again, without waiting for health checks. A serving generation is
+//! removed only after its successor has taken over the traffic, so a node that was down while a rollout completed and
+//! cannot prepare the new generation keeps serving the old one.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -24,11 +24,11 @@ pub(crate) enum Action {
     Prepare {
         key: GenerationKey,
     },
-    /// Gives all of the app's traffic to this generation, whichever has it now.
+    /// Shifts all of the app's traffic to this generation.
     Serve {
         key: GenerationKey,
     },
-    /// Gives `percent` of the app's clients to this generation and the others to the generation `rest`.
+    /// Sends `percent` of the app's clients to this generation and the others to the generation `rest`.
     Share {
         key: GenerationKey,
         percent: u8,
@@ -37,7 +37,7 @@ pub(crate) enum Action {
     Drain {
         key: GenerationKey,
     },
-    /// Removes a generation. `cut_after` is how long its sessions may go on; `None` means as long as they like.
+    /// Removes a generation. Its remaining sessions are force-closed after `cut_after`; `None` means never.
     Remove {
         key: GenerationKey,
         cut_after: Option<Duration>,
@@ -56,7 +56,8 @@ impl Action {
     }
 }
 
-/// The key of a running generation. `None` if its name is none that a fleet gives: such a generation is not ours.
+/// Returns the key of a running generation; `None` if its app name is not valid in a fleet, so the agent does not
+/// manage it.
 pub(crate) fn key(status: &GenerationStatus) -> Option<GenerationKey> {
     Some((AppName::parse(&status.app).ok()?, GenerationId(status.generation)))
 }
@@ -68,9 +69,9 @@ pub(crate) fn running(status: &[GenerationStatus]) -> BTreeMap<GenerationKey, Ge
     status.iter().filter_map(|status| Some((key(status)?, (status.phase, status.percent)))).collect()
 }
 
-/// The actions that bring what runs closer to what is assigned. Preparing comes before shifting, shifting before
-/// draining, draining before removing: at every step something serves that served before. A generation that `cannot`
-/// run here leaves the traffic to the next one that is asked to serve.
+/// Returns the actions that move the running state towards the assignments. The order is prepare, shift, drain, remove,
+/// so that an app never stops serving. If `is_rejected` is true for a generation, its traffic goes to the next one that
+/// is assigned to serve.
 pub(crate) fn plan(
     assigned: &Assignments,
     running: &BTreeMap<GenerationKey, GenerationPhase>,
@@ -81,7 +82,7 @@ pub(crate) fn plan(
     for (key, assignment) in assigned {
         let runs = match running.get(key) {
             Some((Phase::Prepared | Phase::Serving, _)) => true,
-            // Such a generation was given back and is wanted again.
+            // A generation that was being retired is assigned again and must be prepared again.
             Some((Phase::Draining | Phase::Removing, _)) | None => false,
         };
         if should_run(assignment.desired) && !runs {
@@ -115,7 +116,8 @@ pub(crate) fn plan(
                 actions.push(Action::Drain { key: key.clone() });
             }
             (Some(Desired::Remove) | None, Phase::Prepared | Phase::Serving | Phase::Draining) => {
-                // A shift never cuts a session. An app that leaves the node does, after its drain time.
+                // A traffic shift never force-closes sessions. Removing the app from the node does, after its drain
+                // timeout.
                 let cut_after = successor.is_none().then(|| drain(key));
                 actions.push(Action::Remove { key: key.clone(), cut_after });
             }
@@ -127,11 +129,11 @@ pub(crate) fn plan(
     actions
 }
 
-/// The generation that should take the app's traffic on this node, if one of its ports is not served. `running` has the
-/// generations of the app.
+/// Returns the generation that should serve the app on this node, if any of its ports is not being served. `running`
+/// contains the generations of the app.
 ///
-/// An app that is only being prepared is not expected to serve yet, unless it `was_unserved`: the leader may start its
-/// assignment over, and that opens no port.
+/// An app that is only being prepared is not expected to serve yet, unless it `was_unserved`: the leader may restart
+/// its assignment, which does not open any port.
 pub(crate) fn unserved<'a>(
     assigned: &Assignments,
     app: &AppName,
@@ -154,10 +156,10 @@ fn should_run(desired: Desired) -> bool {
     }
 }
 
-/// What the agent itself knows about a generation, besides what the proxy says.
+/// The agent's own inputs to a generation report, in addition to the proxy's status.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ReportInputs<'a> {
-    /// Why the proxy refused the generation; `None` if it did not.
+    /// Why the proxy rejected the generation; `None` if it did not.
     pub(crate) rejected: Option<&'a str>,
     pub(crate) compiled: Option<CompiledDigests>,
     pub(crate) probes: Vec<ProbeReport>,
@@ -170,12 +172,12 @@ pub(crate) struct ReportInputs<'a> {
 pub(crate) struct CompiledDigests {
     /// Digest of the spec.
     pub(crate) spec: [u8; 32],
-    /// Digest that the proxy reports as long as it serves exactly the result.
+    /// Digest of the compiled configuration, which the proxy reports as long as it serves exactly that.
     pub(crate) proxy: [u8; 32],
 }
 
-/// The node's report on one generation. Its digest is that of the spec only while the proxy serves what that spec
-/// compiles to here; a proxy that serves something else is reported with its own.
+/// Builds the node's report on one generation. The report has the spec's digest only while the proxy serves exactly
+/// what that spec compiles to on this node; otherwise it has the proxy's digest.
 pub(crate) fn report(
     generation: &Generation,
     desired: Option<Desired>,
@@ -209,7 +211,7 @@ pub(crate) fn report(
             Some(Desired::Drain | Desired::Remove) | None => empty(Readiness::Removed, ""),
         };
     };
-    // What people have taken out is not missed.
+    // Targets that an operator has drained do not count as unhealthy.
     let is_drained = |target: &&TargetStatus| app.is_some_and(|app| app.is_drained(&target.target));
     let wanted: Vec<&TargetStatus> = status.targets.iter().filter(|target| !is_drained(target)).collect();
     let (missing, warnings) = evaluate_targets(&wanted, generation.spec.rollout.min_healthy_targets);
@@ -225,7 +227,7 @@ pub(crate) fn report(
     GenerationReport { warnings, in_use: status.pins, targets, probes, ..empty(readiness, &detail) }
 }
 
-/// Names the probes that keep a generation from being ready, or, once it serves, those that have failed.
+/// Describes the probes that keep a generation from being ready or, once it serves, those that are failing.
 fn describe_blocking_probes(probes: &[ProbeReport], phase: Phase) -> String {
     let is_blocking = |probe: &&ProbeReport| match (probe.kind, probe.state) {
         (_, ProbeState::Passing) => false,
@@ -237,8 +239,9 @@ fn describe_blocking_probes(probes: &[ProbeReport], phase: Phase) -> String {
     descriptions.join("; ")
 }
 
-/// The probes to ask, by their place in the spec: those of generations that are being made ready or take traffic. A
-/// generation that stays warm behind another is not asked, and the coordinator does not wait for it either.
+/// Returns the probes to run, keyed by generation and index in the spec: those of generations that are being prepared
+/// or are serving. A superseded generation that is only kept warm is not probed, and the coordinator does not wait for
+/// it.
 pub(crate) fn probes<'a>(
     assigned: &Assignments,
     running: &BTreeMap<GenerationKey, Phase>,
@@ -267,7 +270,7 @@ pub(crate) fn probes<'a>(
     wanted
 }
 
-/// Returns why too few targets are healthy, empty if enough are; and what is wrong with the others.
+/// Returns the reason why too few targets are healthy (empty if enough are), and a warning for each failing target.
 fn evaluate_targets(targets: &[&TargetStatus], needed: u32) -> (String, Vec<String>) {
     let mut healthy = 0;
     let mut undecided = Vec::new();
@@ -279,7 +282,7 @@ fn evaluate_targets(targets: &[&TargetStatus], needed: u32) -> (String, Vec<Stri
         match &target.resolution {
             flotilla_proxy::Resolution::Pending => undecided.push(format!("resolving {}", target.target)),
             flotilla_proxy::Resolution::Failed(reason) => {
-                // An earlier answer may still be in use.
+                // An earlier DNS result may still be in use.
                 healthy += u32::from(available);
                 warnings.push(format!("target {} does not resolve: {reason}", target.target));
             }
@@ -293,7 +296,7 @@ fn evaluate_targets(targets: &[&TargetStatus], needed: u32) -> (String, Vec<Stri
             }
         }
     }
-    // A spec may ask for more healthy targets than it has; all of them are then enough.
+    // If the spec requires more healthy targets than it has, all of them are enough.
     let needed = needed.min(u32::try_from(targets.len()).unwrap_or(u32::MAX));
     let resolving = targets.iter().any(|target| target.resolution == flotilla_proxy::Resolution::Pending);
     if healthy >= needed && !resolving {
@@ -330,7 +333,7 @@ fn target_report(target: &TargetStatus) -> TargetReport {
     }
 }
 
-/// How long sessions of a generation may go on after its app has left the node.
+/// How long the sessions of a generation may continue after its app is removed from the node.
 pub(crate) fn drain_timeout(fleet: &Fleet, key: &GenerationKey) -> Duration {
     fleet.generations.get(key).map_or(Duration::ZERO, |generation| generation.spec.rollout.drain)
 }
@@ -386,12 +389,12 @@ mod tests {
         check(&[(Prepare, 80)], &[], true, Some(1));
         check(&[(Drain, 80)], &[], true, None);
         check(&[(Serve, 80), (Prepare, 81)], &[(Phase::Serving, 80)], false, None);
-        // The previous generation stands in for one that cannot run, but only on its own ports.
+        // The previous generation can substitute for one that cannot run, but only on its own ports.
         check(&[(Serve, 80), (Serve, 80)], &[(Phase::Serving, 80)], false, None);
         check(&[(Serve, 80), (Serve, 81)], &[(Phase::Serving, 80)], false, Some(2));
     }
 
-    /// Both lists have generations of the app `web`; `expected` is the plan as text.
+    /// Runs the plan to completion for the app `web`, and compares the executed actions, as text, with `expected`.
     fn check(assigned: &[(u64, Desired)], running: &[(u64, Phase)], expected: &[&str]) {
         let assigned: Assignments = assigned
             .iter()
@@ -426,7 +429,7 @@ mod tests {
             }
             executed.extend(text(&actions));
             apply_actions(actions, &mut running);
-            assert!(executed.len() < 9, "a plan applied is a plan done: {executed:?}");
+            assert!(executed.len() < 9, "the plan does not converge: {executed:?}");
         }
         assert_eq!(executed, expected, "assigned {assigned:?}");
     }
@@ -450,7 +453,7 @@ mod tests {
         }
     }
 
-    /// The generation that served stays warm.
+    /// Moves the app's serving generations back to `Prepared`, where they stay warm.
     fn demote_serving(app: &AppName, running: &mut BTreeMap<GenerationKey, GenerationPhase>) {
         for (_, current) in
             running.iter_mut().filter(|(other, current)| other.0 == *app && current.0 == Phase::Serving)
@@ -494,30 +497,30 @@ mod tests {
         check(&[(7, Serve)], &[], &["prepare 7", "serve 7"]);
         // A reboot in mid-rollout prepares both and serves the newer.
         check(&[(7, Serve), (8, Serve)], &[], &["prepare 7", "prepare 8", "serve 8"]);
-        // A shift: the old generation stays warm until it is asked to drain.
+        // A shift: the old generation stays warm until it is assigned to drain.
         check(&[(7, Serve), (8, Prepare)], &[(7, Serving)], &["prepare 8"]);
         check(&[(7, Serve), (8, Serve)], &[(7, Serving), (8, Prepared)], &["serve 8"]);
         check(&[(7, Serve), (8, Serve)], &[(7, Prepared), (8, Serving)], &[]);
         check(&[(7, Drain), (8, Serve)], &[(7, Prepared), (8, Serving)], &["drain 7"]);
-        // A shift never cuts a session.
+        // A shift never force-closes a session.
         check(&[(7, Remove), (8, Serve)], &[(7, Draining), (8, Serving)], &["remove 7"]);
         check(&[(7, Remove), (8, Serve)], &[(7, Removing), (8, Serving)], &[]);
         check(&[(7, Remove), (8, Serve)], &[(8, Serving)], &[]);
         // A rollback: the old one takes over before the new one drains.
         check(&[(7, Serve), (8, Drain)], &[(7, Prepared), (8, Serving)], &["serve 7", "drain 8"]);
-        // The node was away while a rollout completed.
+        // The node was down while a rollout completed.
         check(&[(7, Drain), (8, Serve)], &[(7, Serving)], &["prepare 8", "serve 8", "drain 7"]);
-        // A delete drains, then cuts what is left after the app's drain time.
+        // A delete drains, then force-closes the remaining sessions after the app's drain timeout.
         check(&[(7, Drain)], &[(7, Serving)], &["drain 7"]);
         check(&[(7, Remove)], &[(7, Draining)], &["remove 7 cut 30s"]);
-        // The generation was given back, and is wanted again before its ports have closed.
+        // The generation was being retired, and is assigned again before its ports have closed.
         check(&[(7, Serve)], &[(7, Draining)], &["prepare 7", "serve 7"]);
         check(&[(7, Serve)], &[(7, Removing)], &["prepare 7", "serve 7"]);
-        // A generation that nobody asked for goes.
+        // An unassigned generation is removed.
         check(&[], &[(7, Serving)], &["remove 7 cut 30s"]);
     }
 
-    /// The proxy refused to prepare 8: the rest of that plan fails, and 7 must have been left alone.
+    /// If the proxy fails to prepare generation 8, the rest of the plan fails too, so the plan must not touch generation 7.
     #[test]
     fn a_serving_generation_is_kept_until_its_successor_serves() {
         let assign = |generation, desired| {

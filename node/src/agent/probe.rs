@@ -1,9 +1,9 @@
-//! The probes of apps, which are asked through a generation's own listener, routes and upstreams, before it may serve
-//! and while it does. What a series of answers means is decided here; `ask` does the asking.
+//! Readiness and liveness probes of apps. They run through a generation's own listener, routes and upstreams, before
+//! and while it serves. This module schedules probes and evaluates their results; `run` executes a single probe.
 //!
-//! A readiness probe must pass before the generation counts as ready, and spoils the bake when it
-//! fails later. A liveness probe is asked only while the generation serves; one that fails during the
-//! rollout of its generation turns the rollout back, and one that fails later is reported.
+//! A readiness probe must pass before the generation counts as ready, and fails the bake if it fails later. A liveness
+//! probe runs only while the generation serves. A liveness failure during the generation's rollout rolls it back; a
+//! later failure is only reported.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,18 +28,18 @@ use crate::{
 
 mod run;
 
-/// Most probes that are asked at the same time; the others wait for their turn.
+/// Maximum number of probes that run concurrently; the others wait for a permit.
 const CONCURRENT_PROBES_MAX: usize = 64;
 
 /// Settings for probes from the node's own configuration, and the node's name.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ProbeSettings {
-    /// Folder of the programs that `command` probes may name; `None` if they may run none.
+    /// Directory of the programs that `command` probes may run; `None` disables command probes.
     pub(crate) commands: Option<PathBuf>,
     pub(crate) node: String,
 }
 
-/// The recent answers to one probe, and what they mean.
+/// The consecutive passes and failures of one probe, and the resulting state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct ProbeHistory {
     rise: u32,
@@ -63,7 +63,7 @@ impl ProbeHistory {
                 if self.passes >= self.rise {
                     self.state = ProbeState::Passing;
                 }
-                // A probe that rises again keeps its reason until it has risen.
+                // A recovering probe keeps its last error until it reaches the `rise` threshold.
                 if self.state == ProbeState::Passing {
                     self.detail.clear();
                 }
@@ -79,7 +79,7 @@ impl ProbeHistory {
     }
 }
 
-/// All probes that this node asks.
+/// All probes that run on this node.
 pub(super) struct Probes {
     proxy: Proxy,
     settings: Arc<ProbeSettings>,
@@ -109,17 +109,17 @@ impl Probes {
         }
     }
 
-    /// Fires when an answer changes what is reported.
+    /// Returns a receiver that is notified when a probe's report changes.
     pub(super) fn changed(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }
 
-    /// Apps of which an answer has changed what is reported since the last call.
+    /// Returns the apps whose probe reports have changed since the last call.
     pub(super) fn take_changed(&self) -> BTreeSet<AppName> {
         std::mem::take(&mut self.results().changed)
     }
 
-    /// Asks exactly the `wanted` probes of these apps from now on. A probe that is already asked goes on as it is.
+    /// Starts and stops probes so that exactly the `wanted` ones run for these apps. Running probes keep their state.
     pub(super) fn reconcile(
         &mut self,
         apps: &BTreeSet<AppName>,
@@ -156,7 +156,7 @@ impl Probes {
         self.tasks.spawn(async move {
             let publish = |report: ProbeReport| {
                 let mut results = results.lock().unwrap_or_else(PoisonError::into_inner);
-                // The probe is not wanted any more once its entry is gone.
+                // A missing entry means that the probe has been stopped.
                 let Some(current) = results.reports.get_mut(&id) else { return };
                 if *current != report {
                     *current = report;
@@ -207,7 +207,7 @@ fn ensure_listener<'a>(
         let opened = proxy.open_probe_listener(key.0.as_str(), key.1.0, probe.port, protocol);
         *listener = Some(opened.map_err(|err| err.to_string())?);
     }
-    listener.as_ref().ok_or_else(|| "there is no door".to_owned())
+    listener.as_ref().ok_or_else(|| "the probe listener is not open".to_owned())
 }
 
 fn report(probe: &spec::Probe, history: &ProbeHistory) -> ProbeReport {
@@ -222,7 +222,7 @@ fn report(probe: &spec::Probe, history: &ProbeHistory) -> ProbeReport {
     }
 }
 
-/// Varies an interval by ±10 %, so that a thousand nodes do not ask at the same moment.
+/// Varies an interval by ±10 %, so that a thousand nodes do not probe at the same moment.
 fn jittered(interval: Duration) -> Duration {
     interval.mul_f64(0.9 + 0.2 * rand::random::<f64>())
 }

@@ -1,4 +1,4 @@
-//! Tells the leader what runs on this node.
+//! Reports this node's running state to the leader.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -21,7 +21,7 @@ use crate::{
     rollout::observed::{Baseline, Generations},
 };
 
-/// Reports to the leader what runs here: at every heartbeat, and at once after a change.
+/// Sends a report to the leader at every heartbeat, and immediately after a change.
 pub(crate) async fn report(
     replica: Arc<Replica>,
     mut running: watch::Receiver<RunningState>,
@@ -36,7 +36,7 @@ pub(crate) async fn report(
     let mut sequence = 0;
     let mut reported_stopping = false;
     let mut agents = replica.agent_check_clients.changes();
-    // The last report that the leader has; a new leader has none yet.
+    // The last report that the leader acknowledged; a new leader has none yet.
     let mut last_ack: Option<AckedReport> = None;
     let mut comparisons = RolloutComparisons::default();
     let mut load = Arc::new(meter.measure(&proxy));
@@ -44,7 +44,7 @@ pub(crate) async fn report(
     loop {
         let RunningState { applied, generations, .. } = running.borrow_and_update().clone();
         let leader = metrics.borrow_and_update().current_leader;
-        // The leader must not count on a node that refuses its entries.
+        // The leader must not rely on a node that rejects its log entries.
         if let Some(leader) = leader.filter(|_| !replica.consistency.is_stale()) {
             sequence += 1;
             let previous = last_ack.take().filter(|last_ack| last_ack.acked_by == leader);
@@ -71,7 +71,7 @@ pub(crate) async fn report(
             let ack = tokio::select! {
                 biased;
                 ack = send(&replica, leader, report) => ack?,
-                // The report is given up: the next leader needs a whole one, and now.
+                // Abandon the report: the new leader needs a full one immediately.
                 changed = leader_changed(&mut metrics, Some(leader)) => changed.map(|()| None)?,
             };
             last_ack = ack.map(|ReportAck { accepts_deltas }| AckedReport {
@@ -81,13 +81,13 @@ pub(crate) async fn report(
                 accepts_deltas,
             });
         }
-        // Cancel-safe: watch channels and intervals remember.
+        // Cancel-safe: watch channels and intervals keep their state.
         tokio::select! {
             changed = running.changed() => changed?,
             changed = leader_changed(&mut metrics, leader) => changed?,
             () = stopping.cancelled(), if !reported_stopping => {}
             changed = agents.changed() => changed?,
-            // Measurements that look at everything are made only now and then.
+            // Expensive measurements are taken only once per heartbeat.
             _ = heartbeat.tick() => {
                 load = Arc::new(meter.measure(&proxy));
                 store_bytes = replica.store.size_bytes().unwrap_or(0);
@@ -97,7 +97,7 @@ pub(crate) async fn report(
     }
 }
 
-/// The last report that a leader confirmed.
+/// The last report that a leader acknowledged.
 struct AckedReport {
     acked_by: NodeId,
     sequence: u64,
@@ -116,14 +116,14 @@ impl AckedReport {
     }
 }
 
-/// The rollouts in which two generations are compared.
+/// Tracks the rollouts in which the old and the new generation are compared.
 #[derive(Default)]
 struct RolloutComparisons {
     fleet: Arc<Fleet>,
     pairs: BTreeMap<AppName, [GenerationKey; 2]>,
-    /// When this process first knew each generation that serves or should serve.
+    /// When this process first observed each generation that serves or should serve.
     first_seen: BTreeMap<GenerationKey, Instant>,
-    /// The share that each newer generation has here, and the load of the app before it had that share.
+    /// Each new generation's traffic share on this node, and the app's load before it received that share.
     baselines: BTreeMap<GenerationKey, (u8, Baseline)>,
 }
 
@@ -156,7 +156,7 @@ impl RolloutComparisons {
         }
     }
 
-    /// Load of each app on this node before its newer generation took the share that it has now.
+    /// Updates and returns each app's load on this node from before its new generation received its current share.
     fn update_baselines(
         &mut self,
         me: NodeId,
@@ -195,12 +195,12 @@ async fn leader_changed<N: openraft::Node>(
     Ok(())
 }
 
-/// Confirms that the leader knows all that the report says.
+/// The leader's acknowledgement that it has stored the whole content of a report.
 struct ReportAck {
     accepts_deltas: bool,
 }
 
-/// Sends a report to the leader. An error means that this process has to end.
+/// Sends a report to the leader; `None` if it was not acknowledged. An error means that this process must exit.
 async fn send(replica: &Replica, leader: NodeId, report: Report) -> anyhow::Result<Option<ReportAck>> {
     let stopping = report.stopping;
     if leader == replica.me() {
@@ -215,7 +215,7 @@ async fn send(replica: &Replica, leader: NodeId, report: Report) -> anyhow::Resu
     let Ok(mut client) = replica.peers.client_on(leader, PeerChannel::for_bytes(bytes)) else {
         return Ok(None);
     };
-    // After a report that was given up comes a whole one, which is no smaller.
+    // The timeout grows with the size, because a timed-out report is followed by a full one, which is no smaller.
     let time_limit = replica.heartbeat * 2 + transfer_time(bytes as u64);
     Ok(match tokio::time::timeout(time_limit, client.report(request)).await {
         Ok(Ok(reply)) => {
@@ -229,7 +229,7 @@ async fn send(replica: &Replica, leader: NodeId, report: Report) -> anyhow::Resu
             reply.accepted.then_some(ReportAck { accepts_deltas: reply.takes_changes })
         }
         Ok(Err(status)) => {
-            debug!(%leader, error = %status, "report not taken");
+            debug!(%leader, error = %status, "failed to send the report to the leader");
             None
         }
         Err(_) => None,

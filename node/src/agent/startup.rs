@@ -1,19 +1,19 @@
-//! Which ports stay closed while an agent works through the apps that it starts with. PURE.
+//! Decides which ports stay closed while the agent loads its initial apps. PURE.
 //!
-//! The agent serves apps one after another, in the order of their names. A shared port that accepted from its first app on
-//! would answer the clients of the others with 404 or a TLS alert. While it stays closed, they reach the previous process
-//! of an upgrade, or another node.
+//! The agent starts apps one by one, in name order. If a shared port accepted connections as soon as its first app was
+//! loaded, clients of the other apps would get a 404 or a TLS alert. While the port stays closed, they reach the old
+//! process of a hot restart, or another node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_spec::AppName;
 
-/// The ports that several apps share, each with the last of these apps.
+/// The ports that several apps share, each with the last of those apps in name order.
 #[derive(Default)]
 pub(super) struct SharedPorts(BTreeMap<u16, AppName>);
 
 impl SharedPorts {
-    /// `assigned` has the ports of every generation, with its app.
+    /// Finds the shared ports in `assigned`, which has the app and the ports of every generation.
     pub(super) fn new<'a>(assigned: impl IntoIterator<Item = (&'a AppName, &'a [u16])>) -> Self {
         let mut apps = BTreeMap::<u16, BTreeSet<&AppName>>::new();
         for (app, ports) in assigned {
@@ -25,7 +25,7 @@ impl SharedPorts {
         Self(shared.filter_map(|(port, mut apps)| Some((port, apps.pop_last()?.clone()))).collect())
     }
 
-    /// Releases the ports that wait for none of the `pending` apps, whether their apps serve or were rejected.
+    /// Releases the ports whose apps are no longer `pending`, whether those apps are serving or were rejected.
     pub(super) fn release(&mut self, pending: &BTreeSet<AppName>) {
         self.0.retain(|_, last| pending.contains(last));
     }

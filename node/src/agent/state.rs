@@ -1,4 +1,4 @@
-//! What the agent remembers of each generation, beside what the fleet and the proxy say of it.
+//! The agent's own state for each generation, in addition to the fleet state and the proxy's status.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,39 +12,39 @@ use tokio::time::Instant;
 
 use super::{GenerationKey, plan::CompiledDigests};
 
-/// One record for each generation that runs here or was asked for.
+/// One record for each generation that is running on or assigned to this node.
 #[derive(Default)]
 pub(super) struct GenerationRecords(BTreeMap<GenerationKey, GenerationRecord>);
 
-/// All that is remembered of one generation.
+/// The agent's state for one generation.
 #[derive(Default)]
 pub(super) struct GenerationRecord {
     pub(super) runtime: RuntimeInfo,
-    /// Why the generation does not do what it should; `None`: nothing has failed.
+    /// Why the generation was rejected; `None` if nothing has failed.
     pub(super) rejection: Option<GenerationRejection>,
-    /// Why the generation waits for a certificate; `None`: it does not.
+    /// Why the generation is waiting for a certificate; `None` if it is not.
     pub(super) waiting: Option<String>,
 }
 
-/// What the agent knows of a generation that runs here.
+/// State that the agent keeps only while a generation is running on this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct RuntimeInfo {
-    /// Digests of what the generation was compiled from and to.
+    /// Digests of the generation's spec and of its compiled configuration.
     pub(super) compiled: Option<CompiledDigests>,
-    /// When the generation will have survived; `None`: it is not on trial.
+    /// When the generation's bake ends and it counts as survived; `None` if it is not baking.
     pub(super) bake_end: Option<Instant>,
-    /// How often the generation had to be put right.
+    /// Number of times that drift of the generation was repaired.
     pub(super) repairs: u64,
 }
 
-/// Why a generation does not run here.
+/// Why a generation cannot run on this node.
 pub(super) struct GenerationRejection {
     pub(super) reason: String,
-    /// Whether the generation is not even tried again: it took the node down before, or cannot be compiled.
+    /// Whether periodic retries skip the generation, because it crashed the node or compiling it panicked or timed out.
     pub(super) is_permanent: bool,
-    /// Log index of the assignment. If it has changed since, the generation is tried again at once.
+    /// Log index of the rejected assignment. If the assignment changes, the generation is retried immediately.
     pub(super) index: u64,
-    /// Ports that processes outside the fleet hold.
+    /// Ports that are in use by other processes.
     pub(super) taken_ports: Vec<u16>,
 }
 
@@ -71,7 +71,7 @@ impl GenerationRecords {
         self.0.get(key)
     }
 
-    /// The record of a generation, which is made if there is none.
+    /// Returns the record of a generation, creating it if necessary.
     pub(super) fn get_or_default(&mut self, key: GenerationKey) -> &mut GenerationRecord {
         self.0.entry(key).or_default()
     }
@@ -84,12 +84,12 @@ impl GenerationRecords {
         self.0.iter_mut()
     }
 
-    /// When the next trial ends.
+    /// Returns when the next bake ends.
     pub(super) fn next_bake_end(&self) -> Option<Instant> {
         self.0.values().filter_map(|record| record.runtime.bake_end).min()
     }
 
-    /// Changes the records of these apps, and forgets those that say nothing afterwards.
+    /// Applies `change` to the records of these apps, and removes records that are empty afterwards.
     pub(super) fn update(
         &mut self,
         apps: &BTreeSet<AppName>,
@@ -118,7 +118,7 @@ pub(super) fn retain_for_apps<T>(
     }
 }
 
-/// All generations of an app.
+/// Returns the key range that covers all generations of an app.
 pub(super) fn app_range(app: &AppName) -> RangeInclusive<GenerationKey> {
     (app.clone(), GenerationId(0))..=(app.clone(), GenerationId(u64::MAX))
 }

@@ -1,4 +1,4 @@
-//! The agent with a real proxy and real sockets, and a fleet that a test writes.
+//! Tests the agent with a real proxy and real sockets, against a fleet state that each test builds.
 
 use std::{net::SocketAddr, sync::Mutex};
 
@@ -19,7 +19,7 @@ use crate::rollout::{
 const ME: NodeId = NodeId(1);
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// An origin whose answer a test chooses.
+/// An origin server whose response status the test sets.
 struct Origin {
     address: SocketAddr,
     status: Arc<Mutex<u16>>,
@@ -57,7 +57,7 @@ struct Node {
 impl Node {
     async fn start() -> Self {
         let proxy = Proxy::start(ProxyConfig { workers: 2, ..ProxyConfig::default() }).unwrap();
-        // The port was free a moment ago; SO_REUSEADDR lets the proxy have it.
+        // The port was free a moment ago; SO_REUSEADDR lets the proxy bind it.
         let listen = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
         let published = watch::Sender::new(desired_state(Fleet::default()));
         let settings = translate::NodeSettings {
@@ -125,7 +125,7 @@ impl Node {
             .reports
             .wait_for(|running| running.generations.get(key).is_some_and(|report| condition(report)));
         if tokio::time::timeout(TIMEOUT, reported).await.is_err() {
-            panic!("never {what}: {:?}", self.reports.borrow().generations.get(key));
+            panic!("timed out waiting for `{what}`: {:?}", self.reports.borrow().generations.get(key));
         }
     }
 }
@@ -154,9 +154,9 @@ async fn readiness_and_liveness_follow_the_probes_that_run_through_a_generation(
     origin.set_status(503);
     let key = node.app(&origin, PROBES);
     let has_detail = |detail: &'static str| move |report: &GenerationReport| report.detail == detail;
-    node.wait_until("the probe stands in the way", &key, has_detail("probe `smoke`: HTTP 503, expected 200"))
+    node.wait_until("the probe blocks readiness", &key, has_detail("probe `smoke`: HTTP 503, expected 200"))
         .await;
-    node.wait_until("it prepares", &key, |report| report.readiness == Readiness::Preparing).await;
+    node.wait_until("preparing", &key, |report| report.readiness == Readiness::Preparing).await;
     origin.set_status(200);
     node.wait_until("ready", &key, |report| {
         report.readiness == Readiness::Ready && report.probes.len() == 1 && report.is_healthy()
@@ -170,7 +170,7 @@ async fn readiness_and_liveness_follow_the_probes_that_run_through_a_generation(
     })
     .await;
     origin.set_status(418);
-    node.wait_until("readiness fails alone", &key, |report| {
+    node.wait_until("only readiness fails", &key, |report| {
         report.readiness == Readiness::Serving && !report.is_healthy() && report.liveness_failure().is_none()
     })
     .await;
@@ -178,8 +178,10 @@ async fn readiness_and_liveness_follow_the_probes_that_run_through_a_generation(
     let dead = "liveness probe `alive`: HTTP 500, expected 200, 418";
     node.wait_until("dead", &key, |report| report.liveness_failure().as_deref() == Some(dead)).await;
     origin.set_status(200);
-    node.wait_until("well again", &key, |report| report.is_healthy() && report.liveness_failure().is_none())
-        .await;
+    node.wait_until("healthy again", &key, |report| {
+        report.is_healthy() && report.liveness_failure().is_none()
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -193,7 +195,7 @@ async fn the_serving_digest_is_reported_and_drift_is_repaired_and_counted() {
     node.wait_until("ready", &second, |report| report.readiness == Readiness::Ready).await;
     node.assign_serve(&second);
     let digest = node.fleet.generations[&second].digest;
-    node.wait_until("serving what was asked for", &second, |report| {
+    node.wait_until("serving the assigned digest", &second, |report| {
         report.readiness == Readiness::Serving && report.digest == digest && report.repairs == 0
     })
     .await;

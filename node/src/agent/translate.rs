@@ -1,4 +1,4 @@
-//! Turns the spec of an app into the configuration of the proxy. PURE.
+//! Translates an app spec into proxy configuration. PURE.
 
 use std::{
     collections::BTreeMap,
@@ -20,28 +20,28 @@ mod access;
 mod log;
 mod route;
 
-/// Name of the pool that `targets` of the spec make; it gets everything that no route claims.
+/// Name of the pool built from the spec's `targets`. It receives all traffic that matches no route.
 const DEFAULT_POOL: &str = "default";
 
 /// Settings that differ from node to node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NodeSettings {
-    /// Address for listeners that are meant for every address; `None` leaves them there.
+    /// Bind address that replaces the wildcard address of listeners; `None` keeps the wildcard.
     pub(crate) traffic_address: Option<IpAddr>,
-    /// Directory of the certificates that specs refer to by name, unless the fleet has one of that name.
+    /// Directory of the certificates that specs refer to by name. A fleet certificate of the same name takes precedence.
     pub(crate) certificates: PathBuf,
     /// The certificates of the fleet.
     pub(crate) store: Store,
-    /// Where secrets of the fleet can be read.
+    /// Directory from which the fleet's secrets can be read.
     pub(crate) secrets: PathBuf,
-    /// Directory of the access logs that specs name.
+    /// Directory for the access log files that specs name.
     pub(crate) logs: PathBuf,
-    /// Name of the node in the lines of access logs.
+    /// Node name that is written to access logs.
     pub(crate) node: Arc<str>,
 }
 
-/// Translates a spec. `ports` has the real port of each entry of `spec.listen`, in its order; `code` has the modules of its
-/// filters.
+/// Translates a spec. `ports` has the allocated port of each entry of `spec.listen`, in order; `code` has the
+/// WebAssembly modules of the app's filters.
 pub(crate) fn translate(
     app: &spec::AppSpec,
     generation: GenerationId,
@@ -118,7 +118,8 @@ fn error_page(page: &spec::ErrorPage) -> proxy::ErrorPageConfig {
     }
 }
 
-/// A module that is missing becomes an empty one, which the proxy refuses: an app never runs without its filters.
+/// Translates a filter. A missing module becomes an empty one, which the proxy rejects, so an app never runs without
+/// its filters.
 fn filter(filter: &spec::Filter, code: &FilterModules) -> proxy::FilterConfig {
     let module = filter.module().and_then(|digest| code.get(&digest)).cloned();
     proxy::FilterConfig {
@@ -180,7 +181,7 @@ pub(super) fn port(
         hosts: listen.hosts.iter().map(|host| host.to_ascii_lowercase()).collect(),
         redirect_https: match listen.redirect_https {
             spec::RedirectHttps::Off => None,
-            // A spec without an HTTPS port was refused, so the default is never used.
+            // Validation rejects a spec without an HTTPS port, so the default is never used.
             spec::RedirectHttps::On => Some(https.unwrap_or(443)),
             spec::RedirectHttps::Port(port) => Some(port),
         },
@@ -219,7 +220,7 @@ fn tls(tls: &spec::Tls, listen: &spec::Listen, settings: &NodeSettings) -> proxy
                 .then(|| proxy::CertificateSource::Directory(settings.certificates.clone())),
         );
     }
-    // The default protocols are those of HTTP, but a TCP service speaks whatever it speaks.
+    // The default ALPN list is for HTTP, so it does not apply to a TCP listener.
     let skips_alpn = protocol == spec::Protocol::Tcp && tls.alpn == spec::Tls::default().alpn;
     proxy::TlsConfig {
         certificates,
@@ -239,7 +240,7 @@ fn tls(tls: &spec::Tls, listen: &spec::Listen, settings: &NodeSettings) -> proxy
 
 fn source(certificate: &spec::Certificate, settings: &NodeSettings) -> proxy::CertificateSource {
     match certificate {
-        // The chain and its key.
+        // The secret contains both the chain and its key.
         spec::Certificate::Named(name) if name.starts_with(PREFIX) => {
             proxy::CertificateSource::Files { chain: file(name, settings), key: file(name, settings) }
         }
@@ -262,7 +263,7 @@ fn file(name: &str, settings: &NodeSettings) -> PathBuf {
     }
 }
 
-/// A path, or a secret of the fleet.
+/// Resolves a path, or a `secret:NAME` reference to the file of that secret.
 fn path(name: &str, settings: &NodeSettings) -> PathBuf {
     name.strip_prefix(PREFIX).map_or_else(|| name.into(), |secret| settings.secrets.join(secret))
 }
@@ -447,7 +448,7 @@ fn timeouts(timeouts: &spec::Timeouts) -> proxy::Timeouts {
     }
 }
 
-/// Converts a limit. One beyond what this machine can count is no limit.
+/// Converts a limit to `usize`. A value that does not fit becomes `usize::MAX`, which means unlimited.
 fn size(limit: u64) -> usize {
     usize::try_from(limit).unwrap_or(usize::MAX)
 }

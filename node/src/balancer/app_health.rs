@@ -1,7 +1,7 @@
-//! Decides how apps are doing on this node, for those that ask: agent checks, check ports, `/readyz`. PURE.
+//! Computes the health of each app on this node, for agent checks, check ports and `/readyz`. PURE.
 //!
-//! The answer follows from what runs here and what the fleet has agreed on, so it needs neither a leader nor a
-//! quorum.
+//! The result depends only on the node's running state and the committed fleet state, so it needs neither a leader nor
+//! a quorum.
 
 use std::collections::BTreeSet;
 
@@ -12,20 +12,20 @@ use imbl::OrdMap;
 
 use crate::certificates::challenge;
 
-/// How an app is doing on this node, from the best to the worst.
+/// The health of an app on this node, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum AppHealth {
-    /// The app serves, and takes new sessions.
+    /// The app is serving and accepts new sessions.
     Ready,
     /// The app waits for its first certificate, and needs traffic so that ACME challenges arrive.
     Challenge,
-    /// The app still serves, but should be sent nothing new.
+    /// The app is still serving, but should receive no new sessions.
     Drain,
     /// The app serves, but none of its targets is available.
     Down,
 }
 
-/// How each app is doing on this node. An app without an entry does not serve here.
+/// The health of each app on this node. An app without an entry is not serving here.
 pub(crate) type AppHealthMap = OrdMap<AppName, AppHealth>;
 
 pub(crate) fn evaluate_app_health(
@@ -40,7 +40,7 @@ pub(crate) fn evaluate_app_health(
         let Ok(app) = AppName::parse(&generation.app) else { continue };
         let health = match generation.phase {
             Phase::Serving if !has_available_target(generation) => AppHealth::Down,
-            // The fleet may have taken the app back before this node has acted on it.
+            // The fleet may have unassigned the app before this node has applied the change.
             Phase::Serving if leaving || fleet.newest_serving_generation(me, &app).is_none() => {
                 AppHealth::Drain
             }
@@ -54,8 +54,8 @@ pub(crate) fn evaluate_app_health(
     app_health
 }
 
-/// Returns the apps that are in [`AppHealth::Challenge`] on this node, unless they serve here. An app that serves on
-/// other nodes is not among them: challenges arrive there, and its clients would fail here.
+/// Returns the apps that are in [`AppHealth::Challenge`] on this node, unless they serve here. Apps that serve on other
+/// nodes are excluded: challenges reach those nodes, and clients would fail on this one.
 pub(crate) fn awaiting_challenges(
     fleet: &Fleet,
     me: NodeId,
@@ -78,7 +78,7 @@ fn is_draining(fleet: &Fleet, node: NodeId) -> bool {
     })
 }
 
-/// Whether a target is available. Targets whose first check is not back yet count as available.
+/// Whether any target is available. Targets whose first health check is still pending count as available.
 fn has_available_target(generation: &GenerationStatus) -> bool {
     let mut endpoints = generation.targets.iter().flat_map(|target| &target.endpoints).peekable();
     endpoints.peek().is_none() || endpoints.any(|endpoint| endpoint.available != Some(false))

@@ -1,7 +1,7 @@
-//! The ports that every node opens for balancers: agent checks, check ports, xDS.
+//! The ports that every node opens for balancers: HAProxy agent checks, TCP check ports and xDS.
 //!
-//! What a node answers follows from what runs on it and what the fleet has agreed on (`standing`), so the answers go
-//! on without a leader and without a quorum.
+//! Check results depend only on the node's running state and the committed fleet state (`app_health`), so they are
+//! available without a leader or a quorum.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,21 +31,21 @@ use crate::{config::Config, replica::Replica, sockets};
 
 /// How long to wait before trying again to open a port.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How often all apps are looked at, and not only those of which something has changed.
+/// How often the health of all apps is recomputed, rather than only that of changed apps.
 const FULL_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
-/// Most checks at once on one port; more wait. HAProxy makes one per server and thread at a time.
+/// Maximum concurrent checks on one port; further ones wait. HAProxy runs one at a time per server and thread.
 const CHECKS_MAX: usize = 256;
-/// How long one check may take, from connecting to the answer.
+/// Timeout for one check, from accepting the connection to sending the response.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest name that an agent check may send, in bytes.
+/// Maximum length of the app name that an agent check may send, in bytes.
 const NAME_BYTES_MAX: usize = 128;
-/// How long nothing more may have come before a name without an end of line counts as whole.
+/// Idle time after which an app name without a trailing newline is considered complete.
 const NAME_IDLE_TIMEOUT: Duration = Duration::from_millis(50);
-/// How long to wait after an answer for the other end to close first.
+/// How long to wait after the response for the peer to close first.
 const LINGER: Duration = Duration::from_millis(500);
-/// How long after its last check a balancer is expected to ask again.
+/// How long a balancer counts as active after its last agent check.
 const SOURCE_TTL: Duration = Duration::from_secs(10);
-/// Most sources of agent checks that are remembered per app; the rest count as one.
+/// Maximum number of agent check sources tracked per app; further sources share one entry.
 const SOURCES_MAX: usize = 64;
 
 pub(crate) async fn run(
@@ -67,7 +67,7 @@ pub(crate) async fn run(
         let current = fleet.borrow_and_update().clone();
         let mut apps = current.apps_changed_since(&previous);
         apps.extend(running.take().iter().filter_map(|app| AppName::parse(app).ok()));
-        // Their ports belong to no app, so no change of their own says when these open or close.
+        // Challenge ports belong to no app, so these apps get no change event when the ports open or close.
         apps.append(&mut awaiting);
         let is_full_refresh = stopping.is_cancelled()
             || current.members != previous.members
@@ -88,7 +88,7 @@ pub(crate) async fn run(
             app_health
         };
         if stopping.is_cancelled() {
-            // The ports of a stopping node close one by one; what served still drains until the process ends.
+            // A stopping node closes its ports one by one; report its apps as draining until the process exits.
             for app in replica.app_health.borrow().keys() {
                 app_health.entry(app.clone()).or_insert(AppHealth::Drain);
             }
@@ -107,7 +107,7 @@ pub(crate) async fn run(
         });
         ports.open(&replica, &config, &current.balancers);
         previous = current;
-        // Cancel-safe: watch channels and intervals remember.
+        // Cancel-safe: watch channels and intervals keep their state.
         tokio::select! {
             changed = fleet.changed() => changed?,
             () = running.changed() => {}
@@ -151,7 +151,7 @@ impl Ports {
     }
 }
 
-/// Address of a check port: that of the apps, so that a balancer that reaches them reaches the port too.
+/// Returns the bind address of a check port: the traffic address, so that a balancer that can reach the apps can reach it.
 fn traffic_address(traffic: Option<IpAddr>, port: u16) -> SocketAddr {
     (traffic.unwrap_or(Ipv6Addr::UNSPECIFIED.into()), port).into()
 }
@@ -173,11 +173,11 @@ async fn serve(replica: Arc<Replica>, name: String, settings: Arc<Balancer>, add
         BalancerKind::Haproxy(_) | BalancerKind::Nginx { .. } => return,
     };
     if let Err(err) = result {
-        warn!(balancer = name, %address, error = %err, "port of a balancer is not open; it is tried again");
+        warn!(balancer = name, %address, error = %err, "failed to serve the balancer port; retrying");
     }
 }
 
-/// Keeps a check port open while the app serves, and closed otherwise, so that a client is refused at once.
+/// Keeps a TCP check port open while the app is serving and closed otherwise, so that checks are refused immediately.
 async fn listen_while_healthy(
     replica: &Replica,
     app: &AppName,
@@ -194,7 +194,7 @@ async fn listen_while_healthy(
         let (listener, _is_open) = sockets::listen(address).await?;
         info!(%app, %address, "check port is open");
         loop {
-            // Cancel-safe: a connection that is not taken now is taken at the next turn, or refused.
+            // Cancel-safe: a pending connection is accepted in the next iteration, or reset when the port closes.
             tokio::select! {
                 accepted = listener.accept() => drop(accepted?),
                 changed = app_health.changed() => if changed.is_err() { return Ok(()) },
@@ -230,7 +230,7 @@ async fn serve_agent_checks(
         let (replica, settings) = (replica.clone(), settings.clone());
         checks.spawn(async move {
             let _permit = permit;
-            // A balancer repeats a check that breaks off.
+            // Errors are ignored, because the balancer repeats an aborted check.
             let _gone = tokio::time::timeout(
                 CHECK_TIMEOUT,
                 handle_agent_check(&replica, &settings, stream, peer.ip()),
@@ -263,13 +263,12 @@ async fn handle_agent_check(
     if let Some(app) = app {
         replica.agent_check_clients.record(&app, source, health, Instant::now());
     }
-    // If the connection were closed with something unread, it would be reset, and the answer lost on its way.
+    // Closing with unread data would reset the connection, and the response could be lost.
     let _ignored = tokio::time::timeout(LINGER, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await;
     Ok(())
 }
 
-/// Reads what an agent check sends, up to the end of the line. HAProxy sends `agent-send` as it is written, mostly
-/// with an end of line.
+/// Reads the request of an agent check, up to the newline. HAProxy sends `agent-send` verbatim, usually with a newline.
 async fn read_line(stream: &mut TcpStream) -> std::io::Result<String> {
     let mut line = [0; NAME_BYTES_MAX];
     let mut length = 0;
@@ -287,8 +286,9 @@ async fn read_line(stream: &mut TcpStream) -> std::io::Result<String> {
 
 const NO_SUCH_APP: &str = "down #no such app\n";
 
-/// Answer to an agent check. `ready` takes back an earlier `drain` or `maint`, `up` an earlier `down`. A word ends at
-/// a blank or a comma and nowhere else, so there is one before the `#` of a reason (configuration.txt, agent-check).
+/// Formats the response to an agent check. `ready` cancels an earlier `drain` or `maint`, and `up` an earlier `down`.
+/// HAProxy splits words only at whitespace or a comma, so the `#` of a reason needs a space before it
+/// (configuration.txt, agent-check).
 fn agent_check_response(health: Option<AppHealth>, weight: u32) -> String {
     match health {
         Some(AppHealth::Ready | AppHealth::Challenge) => format!("ready up {weight}%\n"),
@@ -302,10 +302,10 @@ fn weight(replica: &Replica) -> u32 {
     replica.fleet.borrow().members.get(&replica.me()).map_or(100, |member| member.weight.clamp(1, 100))
 }
 
-/// When each source last asked about an app, and what it was told.
+/// For each source address, the time of its last agent check for an app and the health that it received.
 type Sources = BTreeMap<IpAddr, (Instant, Option<AppHealth>)>;
 
-/// The balancers that ask how apps are doing here, and what they were told last.
+/// The balancers that send agent checks to this node, and the last response that each received.
 #[derive(Default)]
 pub(crate) struct AgentCheckClients {
     by_app: Mutex<BTreeMap<AppName, Sources>>,
@@ -329,7 +329,7 @@ impl AgentCheckClients {
         }
     }
 
-    /// Apps that drain here and whose drain was told to every balancer that asks about them.
+    /// Returns the draining apps whose drain has been reported to every balancer that checks them.
     pub(crate) fn confirmed_drains(&self, app_health: &AppHealthMap, now: Instant) -> BTreeSet<AppName> {
         let by_app = self.by_app.lock().unwrap_or_else(PoisonError::into_inner);
         if by_app.is_empty() {
@@ -345,7 +345,7 @@ impl AgentCheckClients {
         drains.map(|(app, _)| app).filter(|app| is_confirmed(app)).cloned().collect()
     }
 
-    /// Addresses of the balancers that have asked lately.
+    /// Returns the addresses of the balancers that have sent an agent check recently.
     pub(crate) fn sources(&self, now: Instant) -> BTreeSet<IpAddr> {
         let by_app = self.by_app.lock().unwrap_or_else(PoisonError::into_inner);
         let active = by_app.values().flatten().filter(|(_, (at, _))| now.duration_since(*at) <= SOURCE_TTL);
@@ -357,8 +357,8 @@ impl AgentCheckClients {
     }
 }
 
-/// Nodes to which agent checks may still make balancers send clients of each app: all but those where everyone who
-/// asks was told not to.
+/// Returns the `(node, app)` pairs to which balancers with agent checks may still route new sessions: all except those
+/// whose drain every balancer has received.
 pub(super) fn routed_pairs<'a>(
     services: impl Iterator<Item = &'a super::desired::Service>,
     confirmed_drains: impl Fn(NodeId) -> BTreeSet<AppName>,
@@ -396,9 +396,9 @@ mod tests {
         assert_valid_agent_response(NO_SUCH_APP);
     }
 
-    /// Checks an answer as HAProxy reads it in `tcpcheck_agent_expect_recv`.
+    /// Checks a response the way HAProxy parses it in `tcpcheck_agent_expect_recv`.
     fn assert_valid_agent_response(response: &str) {
-        let line = response.strip_suffix('\n').expect("a line without its end is ignored");
+        let line = response.strip_suffix('\n').expect("HAProxy ignores a line without a newline");
         for word in line.split([' ', '\t', ',']).take_while(|word| !word.starts_with('#')) {
             let is_share = word.strip_suffix('%').is_some_and(|share| share.parse::<u8>().is_ok());
             assert!(
@@ -432,11 +432,11 @@ mod tests {
         let drains = AppHealthMap::unit(web.clone(), AppHealth::Drain);
         let is_confirmed = || agents.confirmed_drains(&drains, Instant::now()).contains(&web);
         let [first, second] = [[10, 0, 0, 1], [10, 0, 0, 2]].map(IpAddr::from);
-        assert!(!is_confirmed(), "nobody asks: it is not known");
+        assert!(!is_confirmed(), "no balancer has checked, so the drain is not confirmed");
         agents.record(&web, first, Some(AppHealth::Ready), Instant::now());
         agents.record(&web, second, Some(AppHealth::Ready), Instant::now());
         agents.record(&web, first, Some(AppHealth::Drain), Instant::now());
-        assert!(!is_confirmed(), "the second has not asked since");
+        assert!(!is_confirmed(), "the second balancer has not checked again yet");
         agents.record(&web, second, Some(AppHealth::Drain), Instant::now());
         assert!(is_confirmed());
         agents.record(&web, second, Some(AppHealth::Ready), Instant::now());
@@ -444,6 +444,6 @@ mod tests {
         tokio::time::advance(SOURCE_TTL / 2).await;
         agents.record(&web, first, Some(AppHealth::Drain), Instant::now());
         tokio::time::advance(SOURCE_TTL / 2 + Duration::from_secs(1)).await;
-        assert!(is_confirmed(), "the second is gone");
+        assert!(is_confirmed(), "the second balancer has expired");
     }
 }

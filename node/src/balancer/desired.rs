@@ -1,9 +1,9 @@
-//! Decides where balancers should send clients. PURE: the fleet and what is observed of it in, services out.
+//! Computes where balancers should send traffic. PURE: the fleet and its observed state in, services out.
 //!
-//! A service is one entry of an app's `listen`. It has an endpoint on each node where the app's traffic may go now,
-//! or went a moment ago. Readiness is taken from what nodes report, never from what they were asked: an endpoint
-//! appears when its node reports that it serves. The exception is a service on an ACME challenge port that no node
-//! serves yet: it leads to the nodes while its app waits for a certificate, which could not be issued otherwise.
+//! A service is one entry of an app's `listen`. It has an endpoint on each node that can receive the app's traffic now,
+//! or did until recently. Readiness comes from node reports, never from assignments: an endpoint appears when its node
+//! reports that it is serving. The exception is a service on an ACME challenge port that no node serves yet: it routes
+//! to the nodes while its app waits for a certificate, which could not be issued otherwise.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,16 +21,16 @@ use crate::{
 /// Largest weight of an endpoint, which is HAProxy's limit.
 const WEIGHT_MAX: u32 = 256;
 
-/// Everything that balancers should have.
+/// The desired state for all balancers.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Services {
-    /// Log index of the fleet that the services follow from; 0 before the first look.
+    /// Log index of the fleet state that the services were computed from; 0 before the first computation.
     pub(crate) index: u64,
     /// The services in the order of their names.
     pub(crate) services: Vec<Service>,
-    /// Reasons why some nodes cannot be told to a balancer.
+    /// Reasons why some nodes cannot be added to a balancer.
     pub(crate) problems: Vec<String>,
-    /// When the leader found that the services had changed, to measure how long balancers take to follow.
+    /// When the leader detected the last change to the services; used to measure the propagation delay to balancers.
     pub(crate) changed_at: Option<tokio::time::Instant>,
 }
 
@@ -43,7 +43,7 @@ pub(crate) struct Service {
     /// Port in the spec; 0 if the cluster chooses one on each node.
     pub(crate) port: u16,
     pub(crate) protocol: Protocol,
-    /// How the nodes treat a PROXY header, as far as all of them do.
+    /// The strictest PROXY protocol mode that all of the service's nodes support.
     pub(crate) proxy_protocol: ProxyMode,
     /// The endpoints in the order of their nodes' ids, at most one per node.
     pub(crate) endpoints: Vec<Endpoint>,
@@ -63,13 +63,13 @@ pub(crate) struct Endpoint {
 /// Whether a balancer should send clients to an endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum EndpointState {
-    /// The endpoint takes new sessions.
+    /// The endpoint accepts new sessions.
     Ready,
-    /// The endpoint keeps its sessions and takes no new ones.
+    /// The endpoint keeps its sessions but should receive no new ones.
     Drain,
-    /// The endpoint is of no use: its node is silent, or none of the app's targets answers there.
+    /// The endpoint is unusable: its node has stopped reporting, or none of the app's targets is available from it.
     Down,
-    /// This leader is new and has not heard from the node, so the balancer keeps what it has.
+    /// The leader is new and has no report from the node yet, so the balancer keeps its current state.
     Unknown,
 }
 
@@ -78,7 +78,7 @@ impl Service {
         self.protocol == Protocol::Udp
     }
 
-    /// Whether a balancer should send PROXY headers, which name the client.
+    /// Whether a balancer should send PROXY protocol headers, which carry the client address.
     pub(crate) fn accepts_proxy_protocol(&self) -> bool {
         match self.proxy_protocol {
             ProxyMode::Accept | ProxyMode::Require => true,
@@ -88,7 +88,7 @@ impl Service {
 }
 
 impl Services {
-    /// The services that a balancer is told about which is there for `apps` only; all if that is empty.
+    /// Returns the services of `apps`, or all services if `apps` is empty.
     pub(crate) fn for_apps(&self, apps: &BTreeSet<AppName>) -> Vec<Service> {
         let is_included = |service: &&Service| apps.is_empty() || apps.contains(&service.app);
         self.services.iter().filter(is_included).cloned().collect()
@@ -127,7 +127,7 @@ pub(crate) fn desired(fleet: &Fleet, observed: &ObservedState) -> Services {
     wanted
 }
 
-/// Endpoints that answer ACME challenges for apps which wait for a certificate, by app and entry of `listen`.
+/// Returns the endpoints that serve ACME challenges for apps waiting for a certificate, by app and `listen` index.
 fn challenge_endpoints<'a>(
     fleet: &'a Fleet,
     observed: &ObservedState,
@@ -137,7 +137,7 @@ fn challenge_endpoints<'a>(
     for node in nodes.iter().filter(|node| node.member.availability != Availability::Draining) {
         for waiting in challenge::waiting_listeners(fleet, node.id) {
             let state = match observed.live(node.id) {
-                // A node opens its challenge ports before it reports that it has acted on an assignment.
+                // A node opens its challenge ports before it reports that it has applied an assignment.
                 Some(report) if !report.stopping && report.applied_index >= waiting.assignment.index => {
                     EndpointState::Ready
                 }
@@ -151,8 +151,8 @@ fn challenge_endpoints<'a>(
     endpoints
 }
 
-/// Name of the service for an entry of `listen`. The first entry has the name of the app whether or not there are
-/// others: adding a port to an app must not rename the first. Entries without a port of their own are numbered.
+/// Returns the service name for an entry of `listen`. The first entry always has the app's name, so that adding a port
+/// to an app does not rename it. Entries without a fixed port are numbered.
 fn service_name(app: &AppName, entry: usize, listen: &Listen, entries: usize) -> String {
     debug_assert!(entry < entries);
     match (entry, listen.port) {
@@ -213,13 +213,13 @@ fn current_members<'a>(fleet: &'a Fleet, problems: &mut Vec<String>) -> Vec<Node
 /// An app on a node, with everything that all of its services share there.
 struct AppOnNode<'a> {
     node: &'a Node<'a>,
-    /// The generation whose ports take the traffic.
+    /// The generation whose ports receive the traffic.
     generation: GenerationId,
     assignment: &'a Assignment,
     state: EndpointState,
 }
 
-/// How an app is on a node; `None` if it is not there, or has not begun to serve there.
+/// Returns the state of an app on a node; `None` if it is not assigned to the node or has not started serving there.
 fn app_on_node<'a>(
     fleet: &'a Fleet,
     observed: &ObservedState,
@@ -231,7 +231,7 @@ fn app_on_node<'a>(
     };
     let serves = newest_assignment(&|desired| desired == Desired::Serve);
     let leaves = newest_assignment(&|desired| matches!(desired, Desired::Drain | Desired::Remove));
-    // What it serves it serves, whether or not it takes changes.
+    // A node whose store is not writable still serves traffic, so its report counts.
     let report = observed.recent_report(node.id);
     let (generation, assignment, state) = match (serves, report) {
         (Some((generation, assignment)), None) => {
@@ -245,7 +245,7 @@ fn app_on_node<'a>(
                 let assigned: &&std::sync::Arc<Assignment> = assigned;
                 assigned.desired != Desired::Prepare && reports_serving(report, app, *generation)
             };
-            // A generation that takes only a share does not have its ports to itself yet.
+            // A generation with only a share of the traffic does not own its ports yet, so prefer one with all of it.
             let has_full_share = |assigned: &(GenerationId, _)| {
                 let (_, assignment): &(_, &std::sync::Arc<Assignment>) = assigned;
                 serving(assigned) && assignment.percent == 100
@@ -264,7 +264,7 @@ fn app_on_node<'a>(
                 (None, _) => return None,
             }
         }
-        // The node gives the app back, or the app was deleted: the endpoint stays until the node has let go of it.
+        // The app is moving off the node or was deleted: the endpoint drains until the assignment is removed.
         (None, _) => {
             let (generation, assignment) = leaves?;
             (generation, assignment, EndpointState::Drain)
@@ -291,8 +291,8 @@ fn state_from_report(report: &ObservedNode, app: &AppName, generation: Generatio
     }
 }
 
-/// Makes endpoints that are silent or without targets ready if no others are left: a balancer without servers helps
-/// nobody, and its own checks find out which of them are really gone.
+/// Marks down endpoints as ready if no other usable endpoint is left. A balancer without servers would fail all
+/// traffic, and its own health checks detect which endpoints are really down.
 fn fail_open(endpoints: &mut [Endpoint]) {
     if endpoints
         .iter()
@@ -307,8 +307,8 @@ fn fail_open(endpoints: &mut [Endpoint]) {
     }
 }
 
-/// How all nodes together treat a PROXY header. A node that knows none takes it for the client's first bytes, so none
-/// is sent before all nodes know it.
+/// Returns the PROXY protocol mode that all nodes support. A node with PROXY protocol off would treat the header as
+/// client data, so no header is sent until all nodes accept it.
 fn common_proxy_mode(modes: impl Iterator<Item = ProxyMode>) -> Option<ProxyMode> {
     modes.reduce(|one, other| match (one, other) {
         (ProxyMode::Off, _) | (_, ProxyMode::Off) => ProxyMode::Off,
@@ -318,8 +318,8 @@ fn common_proxy_mode(modes: impl Iterator<Item = ProxyMode>) -> Option<ProxyMode
 }
 
 impl AppOnNode<'_> {
-    /// The `listen` entry with this number and its port on the node. `entry` counts in the app's newest spec; an
-    /// older generation may not have it.
+    /// Returns the `listen` entry at index `entry` and its port on the node. The index refers to the app's newest spec;
+    /// an older generation may not have that entry.
     fn listen<'a>(&self, fleet: &'a Fleet, app: &AppName, entry: usize) -> Option<(&'a Listen, u16)> {
         let spec = &fleet.generations.get(&(app.clone(), self.generation))?.spec;
         spec.listen.iter().zip(self.assignment.ports.iter().copied()).nth(entry)

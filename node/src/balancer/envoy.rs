@@ -1,9 +1,9 @@
-//! Envoy subscribes to endpoints: every node is an xDS server, and all streams get the leader's answers.
+//! Serves endpoints to Envoy over xDS. Every node is an xDS server, and the leader produces the responses for all streams.
 //!
-//! A node that does not lead passes a stream on to the leader. When that one stops leading the stream ends, and
-//! Envoy, which keeps what it has, connects again. Both protocols are served, state of the world and incremental
-//! (`session`), aggregated and for endpoints alone. An acknowledgement is what Envoy says that it has; if the address
-//! of its admin interface is known, it is also asked what it really has (`admin`).
+//! A follower forwards streams to the leader. When leadership changes the stream ends, and Envoy keeps its
+//! configuration and reconnects. Both state-of-the-world and incremental xDS are served (`session`), over ADS and EDS.
+//! An ACK only shows what Envoy has accepted; if the address of its admin interface is known, its actual state is
+//! queried too (`admin`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,7 +22,7 @@ mod admin;
 pub(super) mod serve;
 mod session;
 
-/// What one stream was sent and has acknowledged.
+/// What has been sent on one xDS stream, and what the client has acknowledged.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Subscriber {
     pub(crate) balancer: String,
@@ -31,7 +31,7 @@ pub(crate) struct Subscriber {
     pub(crate) acked: BTreeMap<String, Option<Arc<Service>>>,
 }
 
-/// All streams that this leader answers.
+/// All xDS streams that this leader serves.
 #[derive(Default)]
 pub(crate) struct XdsSubscribers {
     streams: Mutex<(u64, BTreeMap<u64, Subscriber>)>,
@@ -73,7 +73,7 @@ impl XdsSubscribers {
     }
 }
 
-/// What the Envoys of a balancer were seen to have.
+/// The observed state of a balancer's Envoys.
 pub(super) struct Observation {
     pub(super) health: Option<Health>,
     pub(super) outcome: SyncOutcome,
@@ -88,14 +88,14 @@ pub(super) async fn observe(
     let mut outcome = SyncOutcome { servers: servers(subscribers, services), ..SyncOutcome::default() };
     for Subscriber { client, .. } in subscribers {
         if !client.error.is_empty() {
-            outcome.problems.push(format!("{} refused what it was sent: {}", client.id, client.error));
+            outcome.problems.push(format!("{} rejected the xDS update: {}", client.id, client.error));
         }
     }
     let known: BTreeSet<&str> = services.iter().map(|service| service.name.as_str()).collect();
     let subscribed: BTreeSet<&String> =
         subscribers.iter().flat_map(|subscriber| subscriber.acked.keys()).collect();
     for name in subscribed.into_iter().filter(|name| !known.contains(name.as_str())) {
-        outcome.problems.push(format!("an Envoy asks for service `{name}`, which there is not"));
+        outcome.problems.push(format!("an Envoy subscribes to service `{name}`, which does not exist"));
     }
     if let BalancerKind::Envoy { admin, .. } = &settings.kind {
         for address in admin {
@@ -112,7 +112,7 @@ pub(super) async fn observe(
     }
 }
 
-/// The state of each endpoint that somebody subscribes to, as the stream that is furthest behind has it.
+/// Returns the state of each subscribed endpoint, as acknowledged by the stream that is furthest behind.
 fn servers(subscribers: &[Subscriber], services: &[Service]) -> Vec<Server> {
     let mut servers = Vec::new();
     for service in services {

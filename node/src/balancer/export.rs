@@ -1,10 +1,10 @@
-//! Writes the services of the fleet as configuration of a load balancer. PURE.
+//! Renders the fleet's services as load balancer configuration. PURE.
 //!
-//! Whole files are meant as a start. With `servers_only` the text has only what changes when nodes do, to be included
-//! in, or read beside, a file that the user keeps.
+//! A complete file is meant as a starting point. With `servers_only`, the output has only the parts that change with
+//! the nodes, to be included in or loaded alongside a file that the user maintains.
 //!
-//! The balancer sends PROXY headers where the nodes take them, so that the apps see who the client is. Elsewhere a
-//! header would be taken for the client's first bytes.
+//! The balancer sends PROXY headers only for services whose nodes accept them, so that those apps get the client
+//! address. Other services would treat the header as client data.
 
 use std::fmt::Write as _;
 
@@ -18,7 +18,7 @@ mod prometheus;
 
 pub(crate) use prometheus::prometheus_sd;
 
-/// An exported configuration, and what its reader should know besides.
+/// An exported configuration, with notes for the user.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Export {
     pub(crate) text: String,
@@ -31,8 +31,8 @@ pub(crate) fn client_address_notes(services: &[Service]) -> Vec<String> {
     hidden.map(|service| client_address_note(service).join(" ")).collect()
 }
 
-/// Says that an app does not see its clients' addresses, and how to change that. No connection is lost on the way,
-/// because `accept`, which takes connections with and without a header, comes first.
+/// Explains that an app does not receive client addresses, and how to change that. The steps drop no connections,
+/// because they start with `accept`, which allows connections both with and without a PROXY header.
 fn client_address_note(service: &Service) -> Vec<String> {
     if service.is_udp() {
         return vec![format!("`{}` is UDP: it sees the balancer's address, not the client's.", service.name)];
@@ -48,7 +48,7 @@ fn client_address_note(service: &Service) -> Vec<String> {
     ]
 }
 
-/// Writes the same note as a comment.
+/// Writes the note about client addresses as a comment, if the service does not accept PROXY headers.
 fn write_client_address_comment(service: &Service, indent: &str, text: &mut String) {
     if !service.accepts_proxy_protocol() {
         for line in client_address_note(service) {
@@ -97,7 +97,7 @@ defaults
             "\nbackend {name}\n    balance leastconn\n    default-server check inter 1s fall 2 rise 2\n"
         );
         write_client_address_comment(service, "    ", &mut text);
-        // Servers are named as the fleet names them when it adds them itself.
+        // Use the same server names as when servers are added through the runtime API.
         let [suffix, header] =
             if service.accepts_proxy_protocol() { [".proxy", " send-proxy-v2"] } else { ["", ""] };
         for endpoint in endpoints {
@@ -147,7 +147,7 @@ stream {
             (false, _) => write_client_address_comment(service, indent, &mut text),
         }
         let _infallible = write!(text, "{indent}upstream {name} {{\n{indent}    least_conn;\n");
-        // An upstream without servers is an error, so this one has a server that is down and refuses every client.
+        // nginx rejects an upstream without servers, so add a placeholder that is marked down.
         if endpoints.is_empty() {
             let _infallible = writeln!(text, "{indent}    server 127.0.0.1:1 down;");
         }
@@ -195,8 +195,7 @@ stream {
     text
 }
 
-/// Configuration for Envoy: a bootstrap with everything in it, or the file that Envoy reads for a
-/// `path_config_source`.
+/// Renders Envoy configuration: a static bootstrap, or with `servers_only` the file for a `path_config_source`.
 pub(crate) fn envoy(services: &[Service], servers_only: bool) -> String {
     let document = match servers_only {
         true => {
@@ -449,7 +448,7 @@ upstream web {
                 assert_eq!(advice, !sends, "{mode:?}: {text}");
             }
             assert_eq!(client_address_notes(&services).is_empty(), sends);
-            // Nodes that drain or are down get nothing, however many they are.
+            // Panic mode is off, so draining or down nodes get no traffic, however many there are.
             assert!(whole[2].contains("healthy_panic_threshold"));
         }
     }

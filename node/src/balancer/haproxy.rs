@@ -1,11 +1,11 @@
 //! Keeps an HAProxy up to date over its runtime API.
 //!
-//! Each round reads what HAProxy has, changes what differs, and reads again. A reload that brings back the state of
-//! its file, an operator's command and a lost answer all look the same: something differs, and is put right.
+//! Each sync reads HAProxy's state, changes what differs, and reads it again. A reload that restores the configuration
+//! file's state, an operator's command and a lost response are all handled alike, as a difference to correct.
 //!
-//! In each backend, the servers whose names begin with the prefix are the fleet's. `PREFIX1`, `PREFIX2`, … are slots,
-//! from a `server-template` of the file: they get the address of a node and go back to maintenance. When no slot is
-//! free a server `PREFIX-NODE` is added, and deleted after its last session.
+//! In each backend, the fleet manages the servers whose names begin with the prefix. `PREFIX1`, `PREFIX2`, … are slots
+//! from a `server-template` in the configuration file: they are given a node's address, and return to maintenance when
+//! no longer needed. When no slot is free, a server `PREFIX-NODE` is added, and deleted after its last session.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -23,11 +23,11 @@ mod table;
 use errors::CommandError;
 use plan::{WeightSource, plan};
 
-/// How long to remember that a backend refuses weights: a reload may give it another algorithm.
+/// How long to remember that a backend rejects weight changes; a reload may change its algorithm.
 const STATIC_BACKEND_TTL: Duration = Duration::from_secs(60);
 
-/// Backends that refuse weights (`balance source`, `static-rr`), and when they did. HAProxy has no other way to tell:
-/// `hash-type consistent` makes the same algorithm a dynamic one.
+/// Backends that rejected a weight change (`balance source`, `static-rr`), and when. There is no other way to detect
+/// them, because `hash-type consistent` makes the same algorithm dynamic.
 #[derive(Debug, Default)]
 pub(crate) struct StaticBackends(BTreeMap<String, Instant>);
 
@@ -40,7 +40,7 @@ impl StaticBackends {
     }
 }
 
-/// Makes one round: brings HAProxy to the state that `services` ask for, and returns what it was seen to have.
+/// Syncs HAProxy to `services` once, and returns its observed state.
 pub(crate) async fn reconcile(
     settings: &Haproxy,
     static_backends: &mut StaticBackends,
@@ -58,18 +58,18 @@ pub(crate) async fn reconcile(
     static_backends
         .0
         .extend(static_weight_errors.iter().map(|failure| (failure.backend().to_owned(), Instant::now())));
-    // HAProxy refuses to delete a server that still has sessions. The server stays in maintenance, and the next round
-    // tries again.
+    // HAProxy refuses to delete a server that still has sessions. The server stays in maintenance, and the next sync
+    // retries.
     for deletion in &first.deletions {
         let response = runtime::exchange(&settings.address, deletion).await?;
-        debug!(command = deletion, answer = response.trim(), "delete server");
+        debug!(command = deletion, answer = response.trim(), "requested server deletion");
     }
     let after = read_servers(settings).await?;
     let second = plan(settings, services, &after, |backend| static_backends.weights(backend));
     let mut problems = errors::problems(&failures);
     let unexplained =
         second.commands.into_iter().filter(|command| errors::is_unexplained(&failures, command));
-    problems.extend(unexplained.map(|command| format!("had no effect: {command}")));
+    problems.extend(unexplained.map(|command| format!("command had no effect: {command}")));
     let changes = (first.commands.len() - static_weight_errors.len() + first.deletions.len()) as u64;
     Ok(SyncOutcome { changes, problems, servers: second.servers })
 }

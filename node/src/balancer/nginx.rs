@@ -1,9 +1,9 @@
-//! Keeps an nginx with its stream module up to date: writes a file of upstreams, tests it, loads it, and sees that it
-//! was loaded.
+//! Keeps an nginx with the stream module up to date: writes a file of upstreams, tests it, reloads nginx, and verifies
+//! the reload.
 //!
-//! nginx cannot be asked what it runs with, and keeps what it had without a word if it cannot take a file. So a
-//! reload counts only when every earlier worker is shutting down and new ones have come. Reloads are rare on purpose:
-//! each leaves the old workers behind until their last session.
+//! nginx cannot be queried for its running configuration, and silently keeps the old one if it fails to load a file. So
+//! a reload counts only when all previous workers are shutting down and new ones have started. Reloads are deliberately
+//! rare, because each leaves the old workers running until their last session ends.
 
 use std::{
     collections::BTreeSet,
@@ -25,17 +25,17 @@ use super::{
     status::{ObservedState, Server, SyncOutcome},
 };
 
-/// Where to read which rights a node needs that does not run as root.
+/// Hint that is appended to permission errors, for nodes that do not run as root.
 const PERMISSIONS_HINT: &str =
-    "see deploy/load-balancer/nginx-beside-node.conf for the rights that the node needs";
-/// How long `nginx -t` may take, which resolves names.
+    "see deploy/load-balancer/nginx-beside-node.conf for the permissions that the node needs";
+/// Timeout for `nginx -t`, which resolves host names.
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long new workers may take to come after the signal.
+/// How long to wait for new workers after SIGHUP.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// `[nginx]` of node.toml: an nginx on the node's machine. What a node may run and write is not decided over the
-/// network.
+/// The `[nginx]` section of node.toml: an nginx on the node's host. It is local configuration, so that the programs a
+/// node runs and the files it writes cannot be set over the network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NginxConfig {
     pub program: PathBuf,
@@ -64,7 +64,7 @@ pub(crate) async fn reconcile(
         .flat_map(|service| &service.endpoints)
         .any(|endpoint| endpoint.state == EndpointState::Unknown)
     {
-        // A new leader has not heard from all nodes, and a file can only be written as a whole.
+        // A new leader lacks reports from some nodes, and the file can only be written as a whole.
         return Ok(SyncOutcome {
             servers: servers(services, |_| ObservedState::Unknown),
             ..SyncOutcome::default()
@@ -74,7 +74,7 @@ pub(crate) async fn reconcile(
     let master = read_pid(&config.pid).await?;
     if let Err(err) = fs::metadata(format!("/proc/{master}")).await {
         return Err(format!(
-            "nginx ({master}, by {}) does not run, or this node may not see it: {err}; {PERMISSIONS_HINT}",
+            "nginx (pid {master}, from {}) is not running or is not visible to this node: {err}; {PERMISSIONS_HINT}",
             config.pid.display()
         ));
     }
@@ -89,15 +89,15 @@ pub(crate) async fn reconcile(
             .await
             .map_err(|err| path_error(&config.upstreams, &err))?;
         if let Err(reason) = test_config(config).await {
-            // The old file comes back, so that whoever reloads nginx next does not find one that it refuses.
+            // Restore the old file, so that the next reload by anyone else does not find an invalid one.
             write_atomically(&config.upstreams, &on_disk)
                 .await
                 .map_err(|err| path_error(&config.upstreams, &err))?;
             return Err(reason);
         }
         kill(Pid::from_raw(master), Signal::SIGHUP).map_err(|err| match err {
-            Errno::EPERM => format!("signal nginx ({master}): {err}; {PERMISSIONS_HINT}"),
-            err => format!("signal nginx ({master}): {err}"),
+            Errno::EPERM => format!("failed to signal nginx (pid {master}): {err}; {PERMISSIONS_HINT}"),
+            err => format!("failed to signal nginx (pid {master}): {err}"),
         })?;
         let workers = wait_for_new_workers(master, &workers).await?;
         *loaded = Some(LoadedConfig { text, workers });
@@ -126,7 +126,7 @@ async fn read_pid(path: &Path) -> Result<i32, String> {
     pid.ok_or_else(|| format!("{}: \"{}\" is not a process id", path.display(), text.trim()))
 }
 
-/// Replaces a file as a whole, so that neither nginx nor a power cut ever leaves half of one.
+/// Replaces a file atomically, so that nginx never reads a partial file, even after a power failure.
 async fn write_atomically(path: &Path, text: &str) -> io::Result<()> {
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(".new");
@@ -143,12 +143,12 @@ async fn test_config(config: &NginxConfig) -> Result<(), String> {
         Ok(Ok(output)) if output.status.success() => Ok(()),
         Ok(Ok(output)) => Err(describe_test_failure(&String::from_utf8_lossy(&output.stderr))),
         Ok(Err(err)) => Err(path_error(&config.program, &err)),
-        Err(_) => Err(format!("nginx -t took longer than {TEST_TIMEOUT:?}")),
+        Err(_) => Err(format!("nginx -t timed out after {TEST_TIMEOUT:?}")),
     }
 }
 
-/// The line that says why `nginx -t` refused; its other lines are warnings or say that it did. Time and process id
-/// are left out, because they would make the same reason a new one in each round.
+/// Extracts the error line from the output of `nginx -t`, skipping warnings and the summary. The timestamp and process
+/// id are removed, because they would make the same error look new in each sync.
 fn describe_test_failure(stderr: &str) -> String {
     let find_by_level = |level: &&str| {
         let line = stderr.lines().find_map(|line| line.split_once(level).map(|(_, line)| line))?;
@@ -156,7 +156,7 @@ fn describe_test_failure(stderr: &str) -> String {
     };
     let reason = ["[emerg]", "[crit]", "[alert]", "[error]"].iter().find_map(find_by_level);
     let last =
-        || stderr.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("it does not say why").to_owned();
+        || stderr.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("failed without output").to_owned();
     let reason = reason.unwrap_or_else(last);
     match reason.contains("Permission denied") {
         true => format!("nginx -t: {reason}; {PERMISSIONS_HINT}"),
@@ -164,7 +164,7 @@ fn describe_test_failure(stderr: &str) -> String {
     }
 }
 
-/// Waits until all workers in `before` are shutting down and others have come.
+/// Waits until all workers in `before` are shutting down and new ones have started.
 async fn wait_for_new_workers(master: i32, before: &BTreeSet<i32>) -> Result<BTreeSet<i32>, String> {
     let deadline = Instant::now() + RELOAD_TIMEOUT;
     loop {
@@ -174,14 +174,14 @@ async fn wait_for_new_workers(master: i32, before: &BTreeSet<i32>) -> Result<BTr
         }
         if Instant::now() >= deadline {
             return Err(format!(
-                "nginx kept its old workers for {RELOAD_TIMEOUT:?} after a reload: its error log says why"
+                "nginx did not replace its workers within {RELOAD_TIMEOUT:?} of a reload: see its error log"
             ));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Process ids of the workers that accept connections. A worker that finishes its last sessions says so in its title.
+/// Returns the process ids of the workers that accept connections. A draining worker has "shutting down" in its title.
 fn workers(master: i32) -> BTreeSet<i32> {
     let children =
         std::fs::read_to_string(format!("/proc/{master}/task/{master}/children")).unwrap_or_default();
@@ -221,6 +221,6 @@ mod tests {
         ] {
             assert_eq!(describe_test_failure(&format!("{warning}{line}{end}")), expected);
         }
-        assert_eq!(describe_test_failure(""), "nginx -t: it does not say why");
+        assert_eq!(describe_test_failure(""), "nginx -t: failed without output");
     }
 }

@@ -1,4 +1,4 @@
-//! What balancers were told and were seen to have, for people and for the coordinator. This is soft state of the
+//! The desired and observed state of balancers, for operators and the rollout coordinator. This is soft state on the
 //! leader.
 
 use std::{
@@ -14,40 +14,40 @@ use tokio::{sync::watch, time::Instant};
 use super::desired::{Endpoint, EndpointState, Service};
 use crate::rollout::observed::ObservedBalancer;
 
-/// State of one balancer. Everything in it was seen by this leader, in this term.
+/// Status of one balancer, as observed by this leader in its current term.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Status {
     pub(crate) health: Health,
-    /// Why the balancer does not have what it should.
+    /// Why the balancer is not in the desired state.
     pub(crate) problems: Vec<String>,
     pub(crate) pushes: u64,
     pub(crate) pushed_at: Option<Instant>,
     pub(crate) observed_at: Option<Instant>,
     pub(crate) servers: Vec<Server>,
     pub(crate) clients: Vec<Client>,
-    /// Nodes where it sends new sessions of each app, or may by now; `None` if that is not known.
+    /// The `(node, app)` pairs to which the balancer routes, or may already route, new sessions; `None` if unknown.
     pub(crate) routed: Option<Arc<BTreeSet<(NodeId, AppName)>>>,
 }
 
-/// Whether a balancer has what it should.
+/// Whether a balancer is in the desired state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Health {
-    /// The balancer has not been looked at yet.
+    /// The balancer has not been observed yet.
     #[default]
     Unknown,
-    /// The balancer was seen to have what it should.
+    /// The balancer's observed state matches the desired state.
     InSync,
-    /// The balancer was seen to have something else than it should.
+    /// The balancer's observed state differs from the desired state.
     Drifting,
-    /// The last round with the balancer failed, so what it has is not known.
+    /// The last sync failed, so the balancer's state is unknown.
     Failing,
-    /// No client of the balancer has connected yet.
+    /// No xDS client of the balancer is connected.
     Waiting,
-    /// The balancer asks the nodes by itself, and is not told anything.
+    /// The balancer polls the nodes itself; nothing is pushed to it.
     Polling,
 }
 
-/// What a balancer has for one endpoint.
+/// The desired and observed state of one endpoint in a balancer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Server {
     pub(crate) service: String,
@@ -59,14 +59,14 @@ pub(crate) struct Server {
     pub(crate) observed: ObservedState,
 }
 
+/// The state of a server, as observed in a balancer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ObservedState {
-    /// How a balancer treats a server.
     Ready,
     Drain,
-    /// Out of service because somebody asked for it.
+    /// Administratively disabled (maintenance).
     Maint,
-    /// Out of service because the balancer's own check fails; comes back by itself.
+    /// Out of service because the balancer's own health check fails; recovers automatically.
     Failing,
     Absent,
     Unknown,
@@ -83,7 +83,7 @@ pub(crate) struct Client {
     pub(crate) error: String,
 }
 
-/// Result of one round with a balancer.
+/// Result of one sync of a balancer.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct SyncOutcome {
     /// Number of changes that were made.
@@ -105,7 +105,7 @@ impl Server {
         }
     }
 
-    /// Whether new sessions go to the server, or will without anybody asking for it.
+    /// Whether the server receives new sessions, or may start to without further commands.
     pub(crate) fn receives_traffic(&self) -> bool {
         match self.observed {
             ObservedState::Ready | ObservedState::Failing | ObservedState::Unknown => true,
@@ -122,13 +122,13 @@ impl Server {
     }
 }
 
-/// Nodes where any of these servers gets new sessions, with the app.
+/// Returns the `(node, app)` pairs of the servers that receive new sessions.
 pub(crate) fn routed_pairs(servers: &[Server]) -> BTreeSet<(NodeId, AppName)> {
     let active = servers.iter().filter(|server| server.receives_traffic());
     active.map(|server| (server.node, server.app.clone())).collect()
 }
 
-/// State of all balancers.
+/// The status of all balancers, by name.
 #[derive(Default)]
 pub(crate) struct BalancerStatuses {
     states: Mutex<BTreeMap<String, Status>>,
@@ -143,7 +143,7 @@ impl BalancerStatuses {
         self.changed.send_replace(());
     }
 
-    /// Forgets the state of balancers for which `keep` is false: all of them when this node no longer leads.
+    /// Removes the status of balancers for which `keep` is false; all are removed when this node loses leadership.
     pub(crate) fn retain(&self, keep: impl Fn(&str) -> bool) {
         let mut states = self.states.lock().unwrap_or_else(PoisonError::into_inner);
         let before = states.len();
@@ -162,10 +162,10 @@ impl BalancerStatuses {
         self.changed.subscribe()
     }
 
-    /// What the coordinator knows about the balancers.
+    /// Returns the observed state of the balancers, for the rollout coordinator.
     pub(crate) fn observed(&self, fleet: &Fleet) -> Vec<ObservedBalancer> {
         let states = self.states.lock().unwrap_or_else(PoisonError::into_inner);
-        // Nobody knows who connects to a check port, or what they make of it.
+        // A TCP check port reveals neither which balancers connect to it nor how they react.
         let is_observable =
             |(_, balancer): &(_, &Arc<Balancer>)| !matches!(balancer.kind, BalancerKind::TcpCheck { .. });
         let observed =

@@ -1,8 +1,8 @@
-//! Runs rounds with balancers on this node, for this leader or for another one that asks for it.
+//! Syncs balancers from this node, either as the leader or at the leader's request.
 //!
-//! A unix socket or an nginx is on one machine, so the leader has the node on that machine run the round. The node
-//! refuses a term that is older than one it has seen: a leader that was deposed meanwhile may still have a request on
-//! its way.
+//! A Unix socket or an nginx is reachable from only one host, so the leader delegates the sync to the node on that
+//! host. That node rejects a term older than the latest it has seen, because a deposed leader may still have a request
+//! in flight.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -17,12 +17,12 @@ use super::{
 };
 use crate::{convert, replica::Replica};
 
-/// Why a round did not take place, or did not finish.
+/// Why a sync did not start or did not finish.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum SyncError {
-    /// Nothing was changed, because another node leads.
+    /// Nothing was changed, because the requester's leadership could not be confirmed.
     Fenced(String),
-    /// The round failed, and the balancer may have been told a part.
+    /// The sync failed, and the balancer may have been partly updated.
     Failed(String),
 }
 
@@ -31,14 +31,14 @@ pub(crate) struct LocalSyncer {
     balancers: Mutex<BTreeMap<String, Arc<Mutex<SyncState>>>>,
 }
 
-/// What is remembered between the rounds with one balancer, which run one at a time.
+/// State that is kept between the syncs of one balancer, which run one at a time.
 #[derive(Default)]
 struct SyncState {
-    /// The highest term whose leader had a round.
+    /// The highest term in which a sync was requested.
     term: u64,
-    /// The configuration that an nginx was loaded with.
+    /// The configuration that nginx last loaded.
     loaded: Option<nginx::LoadedConfig>,
-    /// The backends of an HAProxy that refuse weights.
+    /// The HAProxy backends that reject weight changes.
     static_backends: haproxy::StaticBackends,
 }
 
@@ -57,7 +57,10 @@ impl LocalSyncer {
         let balancer = self.balancers.lock().await.entry(name.to_owned()).or_default().clone();
         let mut state = balancer.lock().await;
         if term < state.term {
-            return Err(SyncError::Fenced(format!("term {term} is over: term {} talks to it", state.term)));
+            return Err(SyncError::Fenced(format!(
+                "term {term} has ended: already synced in term {}",
+                state.term
+            )));
         }
         state.term = term;
         match kind {
@@ -72,22 +75,22 @@ impl LocalSyncer {
                 nginx::reconcile(config, &mut state.loaded, services).await.map_err(SyncError::Failed)
             }
             BalancerKind::AgentCheck { .. } | BalancerKind::TcpCheck { .. } | BalancerKind::Envoy { .. } => {
-                Err(SyncError::Failed("nobody tells it anything".to_owned()))
+                Err(SyncError::Failed("this kind of balancer does not support pushed updates".to_owned()))
             }
         }
     }
 }
 
-/// Refuses a round for another leader if this node knows of a later term.
+/// Rejects a sync request from a leader if this node knows of a later term.
 pub(crate) fn check_term(fleet: &Fleet, term: u64) -> Result<(), SyncError> {
     let known = fleet.cluster.controller.term;
     match term < known {
-        true => Err(SyncError::Fenced(format!("term {term} is over: term {known} is in control"))),
+        true => Err(SyncError::Fenced(format!("term {term} has ended: the current term is {known}"))),
         false => Ok(()),
     }
 }
 
-/// Has another node run a round.
+/// Runs a sync on another node, via RPC.
 pub(crate) async fn reconcile_remote(
     replica: &Replica,
     node: NodeId,
@@ -109,6 +112,6 @@ pub(crate) async fn reconcile_remote(
             Err(SyncError::Fenced(status.message().to_owned()))
         }
         Ok(Err(status)) => Err(failed(status.message())),
-        Err(_) => Err(failed("no answer")),
+        Err(_) => Err(failed("request timed out")),
     }
 }

@@ -1,7 +1,7 @@
-//! Checks the settings of a balancer as people type them, before the fleet is told. PURE.
+//! Validates user-supplied balancer settings before they are proposed to the fleet. PURE.
 //!
-//! This is checked only here, and not where the fleet applies a command: what was accepted once must be applied for
-//! ever.
+//! Validation happens here and not in the state machine, because a command that was once accepted must remain
+//! applicable forever.
 
 use std::{
     net::{IpAddr, Ipv6Addr, SocketAddr},
@@ -15,7 +15,7 @@ pub(crate) fn check(fleet: &Fleet, balancer: &Balancer) -> Result<(), String> {
         let taken = |member: &Arc<Member>| {
             let setting = conflicting_setting(member, &balancer.kind, port)?;
             Some(format!(
-                "port {port} is that of node {} itself (`{setting}`): take another one",
+                "port {port} is already used by node {} (`{setting}`): choose another port",
                 member.name
             ))
         };
@@ -34,7 +34,7 @@ pub(crate) fn check(fleet: &Fleet, balancer: &Balancer) -> Result<(), String> {
     }
 }
 
-/// The setting of a node that has this port already on an address where such a balancer's port would be opened.
+/// Returns the node setting that already uses `port` on the address where this kind of balancer would open it.
 fn conflicting_setting(member: &Member, kind: &BalancerKind, port: u16) -> Option<&'static str> {
     let cluster = host_of(&member.cluster_address);
     let bind_host = match kind {
@@ -66,7 +66,7 @@ fn check_haproxy(fleet: &Fleet, Haproxy { address, node, .. }: &Haproxy) -> Resu
         || fleet.members.values().all(|member| is_loopback(host_of(&member.cluster_address)));
     if node.is_none() && is_loopback(host) && !is_single_host {
         return Err(format!(
-            "{address} is another machine for each node: say with `--node` beside which one HAProxy runs"
+            "{address} is a different host on each node: use `--node` to name the node on HAProxy's host"
         ));
     }
     Ok(())
@@ -76,10 +76,10 @@ fn check_haproxy(fleet: &Fleet, Haproxy { address, node, .. }: &Haproxy) -> Resu
 fn check_address<'a>(address: &'a str, example: &str) -> Result<&'a str, String> {
     let invalid = |reason: &str| Err(format!("`{address}` {reason}: write `{example}`"));
     if let Some((_, plain)) = address.split_once('@') {
-        return Err(format!("`{address}` is how HAProxy's file says it: write `{plain}`"));
+        return Err(format!("`{address}` uses HAProxy configuration syntax: write `{plain}`"));
     }
     if address.contains("://") {
-        return invalid("is a URL, and not an address");
+        return invalid("is a URL, not an address");
     }
     if address.contains('/') {
         return invalid("is neither an address nor a path that begins with `/`");
@@ -93,10 +93,10 @@ fn check_address<'a>(address: &'a str, example: &str) -> Result<&'a str, String>
     }
     let is_bracketed = host.starts_with('[') && address.parse::<SocketAddr>().is_ok();
     if !is_bracketed && (host.is_empty() || host.contains([':', '[', ']'])) {
-        return invalid("names no host");
+        return invalid("has no valid host");
     }
     if host == "*" || ip_of(host).is_some_and(|ip| ip.is_unspecified()) {
-        return invalid("is where it listens, and not where the nodes reach it");
+        return invalid("is a wildcard address, which nodes cannot connect to");
     }
     Ok(host)
 }
@@ -106,7 +106,7 @@ fn host_of(address: &str) -> &str {
     address.rsplit_once(':').map_or("", |(host, _)| host)
 }
 
-/// An IPv6 address without its brackets.
+/// Returns a host without the brackets of an IPv6 address.
 fn strip_brackets(host: &str) -> &str {
     host.trim_matches(['[', ']'])
 }
@@ -141,10 +141,10 @@ mod tests {
             ("10.0.0.9:0", "has no port from 1"),
             ("10.0.0.9:99999", "has no port from 1"),
             ("10.0.0.9:http", "has no port from 1"),
-            (":9999", "names no host"),
-            ("*:9999", "is where it listens"),
-            ("0.0.0.0:9999", "is where it listens"),
-            ("[::]:9999", "is where it listens"),
+            (":9999", "has no valid host"),
+            ("*:9999", "is a wildcard address"),
+            ("0.0.0.0:9999", "is a wildcard address"),
+            ("[::]:9999", "is a wildcard address"),
             ("ipv4@10.0.0.9:9999", "write `10.0.0.9:9999`"),
             ("unix@/run/haproxy.sock", "write `/run/haproxy.sock`"),
             ("http://10.0.0.9:9999", "is a URL"),

@@ -29,15 +29,15 @@ fn the_lowest_ticket_creates_the_cluster_unless_another_node_has_decided() {
     check(&[("n2:1", Some(BootstrapReply { decided: true, ..competing(9, "n2:1") }))], &[], NextStep::Wait);
     let join = NextStep::Join { address: "n3:1".to_owned(), name_matches: true };
     check(&[("n2:1", Some(competing(3, "n2:1"))), ("n3:1", Some(in_cluster))], &[], join);
-    // A node that began after it was asked.
+    // A node that started its own `cluster init` after it replied.
     check(&[("n2:1", Some(BootstrapReply::default()))], &[ticket(3, "n2:1")], NextStep::Wait);
-    // A node that is known only to others, or has only asked.
+    // A node that is known only through other nodes, or only from its own ticket.
     check(&[("n2:1", Some(competing(9, "n3:1")))], &[], NextStep::Query(["n3:1".to_owned()].into()));
     check(&[], &[ticket(9, "n3:1")], NextStep::Query(["n3:1".to_owned()].into()));
     check(&[("n3:1", None)], &[ticket(9, "n3:1")], NextStep::Wait);
 }
 
-/// Nodes that begin at any moment, whose every message takes its time, and of which one does not answer for a while.
+/// Simulates nodes that start at random times, with random message delays, and one node that is unresponsive for a while.
 async fn check_one_cluster_is_created(seed: u64) {
     let random = RefCell::new(StdRng::seed_from_u64(seed));
     let below = |limit: u64| random.borrow_mut().random_range(0..limit);
@@ -71,7 +71,7 @@ async fn check_one_cluster_is_created(seed: u64) {
     };
     let all = join_all(nodes.keys().map(run));
     let ended = tokio::time::timeout(Duration::from_secs(60), all).await;
-    assert!(ended.is_ok(), "nobody makes the cluster with seed {seed}");
+    assert!(ended.is_ok(), "no node created the cluster with seed {seed}");
     assert_eq!(created.borrow().len(), 1, "with seed {seed}: {created:?}");
 }
 

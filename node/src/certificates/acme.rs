@@ -1,5 +1,5 @@
-//! The ACME client (RFC 8555). It runs on the leader, and writes each step to the log before the next one, so that another
-//! leader continues where this one stops.
+//! The ACME client (RFC 8555). It runs on the leader and commits each step to the Raft log before the next one, so that
+//! a new leader can resume an order.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -19,10 +19,10 @@ pub(super) use account::mac_key;
 pub(super) use failure::{Cause, Failure};
 pub(super) use renewal_info::RenewalInfo;
 
-/// Largest CA bundle or key that `[acme]` may name, in bytes.
+/// Maximum size of a CA bundle or key file referenced by `[acme]`, in bytes.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
-/// What all orders of one leader share.
+/// The ACME client, shared by all orders during one leadership term.
 pub(super) struct AcmeClient {
     pub(super) replica: Arc<Replica>,
     config: Arc<Config>,
@@ -34,7 +34,7 @@ impl AcmeClient {
         Self { replica, config, account: Mutex::default() }
     }
 
-    /// Reads a secret of the fleet, or a file of this node.
+    /// Reads a fleet secret or a local file, depending on the form of `name`.
     fn read_secret_or_file(&self, fleet: &Fleet, name: &str) -> Result<Vec<u8>, Failure> {
         if let Some(secret) = name.strip_prefix(security::PREFIX) {
             let sealed = fleet.trust.as_ref().and_then(|trust| trust.secrets.get(secret));

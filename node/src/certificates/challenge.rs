@@ -1,5 +1,5 @@
-//! Decides where ACME challenges arrive: which ports a node opens for them, and which apps receive challenge traffic from
-//! load balancers before they serve. PURE.
+//! Decides how ACME challenges reach the nodes: which ports a node opens for them, and which apps receive challenge
+//! traffic from load balancers before they start serving. PURE.
 //!
 //! An app does not serve until it has its certificates, and a balancer sends nothing to an app that does not serve. To
 //! break this cycle, the challenge ports of a waiting app are opened with the app's own settings, and are announced to
@@ -16,12 +16,12 @@ use flotilla_spec::{Acme, AppName, AppSpec, ChallengeKind, Listen, Protocol, Pro
 use super::desired;
 
 /// How long a challenge port is open before validation is requested, so that health checks can mark the nodes up.
-/// HAProxy's defaults (`inter 2s rise 2`) take four seconds. Slower checks pass before the next order.
+/// HAProxy's defaults (`inter 2s rise 2`) take four seconds. Slower checks pass in time for the next order.
 const HEALTH_CHECK_DELAY: Duration = Duration::from_secs(5);
-/// Longest wait for balancers. After it, validation is requested anyway: the CA may not come through them.
+/// Maximum wait for load balancers. After it, validation is requested anyway, since the CA may not connect through them.
 pub(super) const BALANCER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A `listen` entry on a challenge port, of a generation that waits on one node for a certificate from ACME.
+/// A `listen` entry on a challenge port, belonging to a generation that is waiting on one node for an ACME certificate.
 pub(crate) struct WaitingListener<'a> {
     pub(crate) app: &'a AppName,
     pub(crate) generation: GenerationId,
@@ -32,7 +32,7 @@ pub(crate) struct WaitingListener<'a> {
     kind: ChallengeKind,
 }
 
-/// Returns the listeners of all apps that wait on `node` for a challenge to pass.
+/// Returns the challenge-port listeners of all apps that are waiting on `node` for an ACME certificate.
 pub(crate) fn waiting_listeners(fleet: &Fleet, node: NodeId) -> Vec<WaitingListener<'_>> {
     let Some(issuer) = &fleet.issuer else { return Vec::new() };
     let assignments = fleet.assignments.get(&node).into_iter().flatten();
@@ -57,8 +57,8 @@ pub(crate) fn waiting_listeners(fleet: &Fleet, node: NodeId) -> Vec<WaitingListe
     listeners
 }
 
-/// Returns the ports that `node` opens for challenges of one type, with the settings to open them with. That is none if
-/// an app has the port there, because the proxy answers challenges on the ports of all apps.
+/// Returns the listeners that `node` opens for challenges of one type. The result is empty if an app already listens on
+/// the port, because the proxy responds to challenges on the ports of all apps.
 pub(crate) fn ports(fleet: &Fleet, node: NodeId, kind: ChallengeKind) -> Vec<Listen> {
     let Some(port) = fleet.issuer.as_ref().and_then(|issuer| port_of(&issuer.settings, kind)) else {
         return Vec::new();
@@ -87,8 +87,8 @@ pub(crate) fn ports(fleet: &Fleet, node: NodeId, kind: ChallengeKind) -> Vec<Lis
     by_address.into_values().map(settings).collect()
 }
 
-/// Settings of a challenge port that no app listens on. A balancer that sends PROXY headers to the HTTPS port of an app
-/// may send them here as well, so they are accepted from it, and not required.
+/// Returns the listener for a challenge port that no app listens on. A load balancer that sends PROXY protocol headers
+/// to an app's HTTPS port may send them to this port too, so they are accepted from it but not required.
 fn default_listener(fleet: &Fleet, port: u16) -> Listen {
     let behind_balancers =
         listeners(fleet).filter(|listen| uses_acme(listen) && listen.proxy_protocol != ProxyMode::Off);
@@ -103,7 +103,8 @@ fn default_listener(fleet: &Fleet, port: u16) -> Listen {
     }
 }
 
-/// Whether an app has the TCP port on this node. One that waits for a certificate has no ports yet.
+/// Whether an app listens on this TCP port on `node`. An app that is waiting for a certificate has not opened its ports
+/// yet.
 fn is_port_in_use(fleet: &Fleet, node: NodeId, port: u16) -> bool {
     let mut assignments = fleet.assignments.get(&node).into_iter().flatten();
     assignments.any(|(key, assignment)| match assignment.desired {
@@ -119,8 +120,8 @@ fn is_port_in_use(fleet: &Fleet, node: NodeId, port: u16) -> bool {
     })
 }
 
-/// Returns the allowed challenge types in the order in which they are tried. Balancers forward only the ports of apps,
-/// so behind one a type comes last if no app listens on its port.
+/// Returns the allowed challenge types in the order in which they are tried. Load balancers forward only the ports of
+/// apps, so behind a load balancer a type is tried last if no app listens on its port.
 pub(super) fn by_preference(fleet: &Fleet, settings: &Acme) -> Vec<ChallengeKind> {
     let mut kinds = settings.challenges.clone();
     let trusts_balancer = |listen: &Listen| uses_acme(listen) && !listen.trusted_proxies.is_empty();
@@ -169,7 +170,7 @@ pub(super) fn is_routed(
         || open_for >= HEALTH_CHECK_DELAY && managed.all(|(name, _)| is_ready_at(name))
 }
 
-/// Returns the port of the nodes on which challenges of this type arrive; `None` if they do not come to the nodes.
+/// Returns the port on which nodes receive challenges of this type, or `None` for `dns-01`.
 pub(super) fn port_of(settings: &Acme, kind: ChallengeKind) -> Option<u16> {
     match kind {
         ChallengeKind::Http => Some(settings.http_port),
@@ -178,7 +179,7 @@ pub(super) fn port_of(settings: &Acme, kind: ChallengeKind) -> Option<u16> {
     }
 }
 
-/// Whether the app lacks a certificate that the CA may validate by connecting. Wildcards are validated in the DNS.
+/// Whether the app lacks a certificate that the CA can validate by connecting to a node. Wildcards require `dns-01`.
 fn awaits_challenge(fleet: &Fleet, spec: &AppSpec) -> bool {
     let mut hosts = desired::without_certificate(fleet, spec);
     hosts.any(|(host, origin)| origin == Origin::Ordered && !host.starts_with("*."))

@@ -1,4 +1,5 @@
-//! The certificates that apps ask the fleet to order or sign, and whether an app has enough of them to start. PURE.
+//! Computes the certificates that apps need the fleet to order or sign, and whether an app has enough of them to start.
+//! PURE.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -9,10 +10,11 @@ use flotilla_proxy::certificate::{
 use flotilla_raft_store::{Certificate, Desired, Fleet, GenerationId, NodeId, Origin, Timestamp};
 use flotilla_spec::{AppName, AppSpec, Listen};
 
-/// Ends the name of an internal certificate whose host is the name of another kind of certificate. No import can have it.
+/// Suffix for the name of an internal certificate whose host name is taken by another kind of certificate. It is not
+/// valid in the name of an import.
 pub(super) const INTERNAL_SUFFIX: &str = "~internal";
 
-/// Hosts in lower case, each with the kind of certificate that an app asks for.
+/// Lower-case hosts, each with the kind of certificate that an app requests for it.
 pub(super) type DesiredCertificates = BTreeSet<(String, Origin)>;
 
 /// The host of a certificate that the fleet stores under this name.
@@ -28,7 +30,7 @@ pub(crate) fn requested_by<'a>(fleet: &'a Fleet, name: &'a str) -> impl Iterator
         .map(|spec| &spec.name)
 }
 
-/// Who issues the certificates of a listener; `None` if the fleet does not.
+/// Returns the issuer of a listener's certificates, or `None` if the fleet does not issue them.
 pub(crate) fn origin_of(listen: &Listen) -> Option<Origin> {
     let tls = listen.tls.as_ref()?;
     match (tls.acme, tls.internal) {
@@ -38,7 +40,7 @@ pub(crate) fn origin_of(listen: &Listen) -> Option<Origin> {
     }
 }
 
-/// The hosts of a listener, as certificates name them: IPv6 addresses have no brackets.
+/// Returns a listener's hosts as they appear in certificates: in lower case, without a trailing dot or IPv6 brackets.
 pub(crate) fn hosts_of(listen: &Listen) -> impl Iterator<Item = String> {
     listen.hosts.iter().map(|host| host.trim_end_matches('.').trim_matches(['[', ']']).to_ascii_lowercase())
 }
@@ -62,7 +64,7 @@ pub(super) fn required_hosts(spec: &AppSpec) -> impl Iterator<Item = (String, Or
     host_groups(spec).flat_map(|(hosts, origin)| hosts.into_iter().map(move |host| (host, origin)))
 }
 
-/// What all apps need, as they serve and as they are to serve.
+/// Returns the certificates needed by all apps, for both the serving and the desired specs.
 pub(super) fn for_fleet(fleet: &Fleet) -> DesiredCertificates {
     let apps = fleet.apps.values().filter(|app| !app.deleted);
     apps.flat_map(|app| fleet.specs_in_use(app)).flat_map(|spec| required_hosts(spec)).collect()
@@ -84,7 +86,7 @@ pub(crate) fn kind_of(origin: Origin) -> Kind {
     }
 }
 
-/// The certificates of any kind that are stored for a host: each with its name, and whether it is a wildcard above it.
+/// Returns the stored certificates of any kind for a host, each with its name and whether it matches as a wildcard.
 fn stored_certificates<'a>(
     fleet: &'a Fleet,
     host: &str,
@@ -99,7 +101,8 @@ fn stored_certificates<'a>(
     })
 }
 
-/// The stored certificates that could serve a host, whatever their dates: each with its name, and how it fits.
+/// Returns the stored certificates that could serve a host, ignoring validity dates, each with its name and how well it
+/// matches the requested kind.
 pub(super) fn candidates<'a>(
     fleet: &'a Fleet,
     host: &str,
@@ -112,7 +115,7 @@ pub(super) fn candidates<'a>(
     })
 }
 
-/// A certificate for the host of the kind that is asked for.
+/// Returns a certificate of the requested kind for the host.
 pub(super) fn certificate<'a>(fleet: &'a Fleet, host: &str, origin: Origin) -> Option<&'a Arc<Certificate>> {
     candidates(fleet, host, origin)
         .find(|(_, _, fit)| *fit == Fit::Requested)
@@ -127,8 +130,9 @@ pub(crate) fn without_certificate<'a>(
     required_hosts(spec).filter(|(host, origin)| certificate(fleet, host, *origin).is_none())
 }
 
-/// The first host that a new version of an app waits for. It waits until each listener has a certificate, and each host
-/// has one or has failed to get one: one dead name does not hold the others up.
+/// Returns the first host whose missing certificate blocks a new version of an app. The version waits until each
+/// listener has a certificate and each host either has one or has failed to get one, so that one failing host does not
+/// block the others.
 pub(crate) fn first_missing(fleet: &Fleet, spec: &AppSpec) -> Option<(String, Origin)> {
     host_groups(spec).find_map(|(hosts, origin)| {
         let has_certificate = |host: &&String| certificate(fleet, host, origin).is_some();
@@ -139,7 +143,7 @@ pub(crate) fn first_missing(fleet: &Fleet, spec: &AppSpec) -> Option<(String, Or
     })
 }
 
-/// The host that keeps a generation from being prepared on a node.
+/// Returns the host whose missing certificate keeps a generation from being prepared on a node.
 pub(crate) fn blocking_host(
     fleet: &Fleet,
     node: NodeId,
@@ -153,14 +157,15 @@ pub(crate) fn blocking_host(
     if has_served && can_resume(fleet, spec) { None } else { first_missing(fleet, spec) }
 }
 
-/// Whether each listener of an app has a certificate of any kind. That is enough to restart a version that has served:
-/// version 0.2 served with any kind. Hosts without the kind that they ask for wait, while the other hosts and ports serve.
+/// Whether each listener of an app has a certificate of any kind. That is enough to restart a version that has already
+/// served, because version 0.2 served with any kind. Hosts that lack the requested kind wait, while the other hosts and
+/// ports serve.
 fn can_resume(fleet: &Fleet, spec: &AppSpec) -> bool {
     host_groups(spec)
         .all(|(hosts, _)| hosts.iter().any(|host| stored_certificates(fleet, host).next().is_some()))
 }
 
-/// When the wait of an app for its certificates last made progress.
+/// Returns the last time that one of the app's certificates was stored or first failed to be issued.
 pub(crate) fn last_progress_at(fleet: &Fleet, spec: &AppSpec) -> Timestamp {
     let times = required_hosts(spec).filter_map(|(host, origin)| {
         certificate(fleet, &host, origin)
@@ -174,16 +179,16 @@ fn failed_at(fleet: &Fleet, host: &str, origin: Origin) -> Option<Timestamp> {
     fleet.orders.get(host).filter(|_| origin == Origin::Ordered)?.first_failed_at
 }
 
-/// Why a host has no certificate yet.
+/// Explains why a host has no certificate yet.
 pub(crate) fn missing_reason(fleet: &Fleet, host: &str, origin: Origin) -> String {
     if origin == Origin::Internal {
-        return "the fleet is about to sign it".to_owned();
+        return "the internal CA is about to sign it".to_owned();
     }
     match (fleet.orders.get(host), &fleet.issuer) {
         (Some(order), _) if !order.problem.is_empty() => order.problem.clone(),
-        (Some(_), Some(issuer)) => format!("it is ordered from {}", issuer.settings.directory),
-        (None, Some(_)) => "it is to be ordered".to_owned(),
-        (_, None) => "no CA is configured to order it from: write `[acme]` into a spec".to_owned(),
+        (Some(_), Some(issuer)) => format!("it has been ordered from {}", issuer.settings.directory),
+        (None, Some(_)) => "it has not been ordered yet".to_owned(),
+        (_, None) => "no CA is configured: add an `[acme]` section to a spec".to_owned(),
     }
 }
 
@@ -194,7 +199,7 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// Gives the fleet the app of this file.
+    /// Adds the app defined in the TOML `text` to the fleet.
     pub(in crate::certificates) fn add_app(fleet: &mut Fleet, text: &str) {
         let spec = Arc::new(parse(text, Format::Toml).unwrap().remove(0));
         let app = App {
@@ -238,7 +243,7 @@ pub(super) mod tests {
         assert!(!can_resume(&fleet, &spec));
         add_certificate(&mut fleet, "*.shop.example", Origin::Internal);
         assert_eq!(waits_for(&fleet).unwrap(), "a.shop.example");
-        assert!(can_resume(&fleet, &spec), "version 0.2 served with that");
+        assert!(can_resume(&fleet, &spec), "version 0.2 served with any kind of certificate");
         assert_eq!(candidates(&fleet, "a.shop.example", Origin::Ordered).count(), 0);
         add_certificate(&mut fleet, "a.shop.example", Origin::Ordered);
         assert_eq!(waits_for(&fleet).unwrap(), "b.shop.example");

@@ -1,4 +1,4 @@
-//! Decides whether an imported certificate fits its name and its use. PURE.
+//! Checks that an imported certificate matches its name and does not break the apps that use it. PURE.
 
 use std::net::IpAddr;
 
@@ -10,23 +10,23 @@ use flotilla_raft_store::Fleet;
 
 use super::{desired, usage::Catalog};
 
-/// Most hosts that a message names.
+/// Maximum number of hosts listed in a message.
 const HOSTS_LISTED_MAX: usize = 3;
 
-/// Returns a warning for each way in which the import will not have the effect that one might expect. `now` is in seconds
-/// since 1970.
+/// Validates an import, and returns a warning for each way in which it may not have the expected effect. `now` is in
+/// seconds since the Unix epoch.
 ///
 /// # Errors
 ///
-/// Says why the import would make clients fail, and what to do.
+/// Fails if the import would break clients. The message gives the reason and a fix.
 pub(super) fn check(fleet: &Fleet, entry: Entry, now: i64) -> Result<Vec<String>, String> {
     let (name, info, validity) = (entry.name.clone(), entry.facts.clone(), entry.validity(now));
     if validity == Validity::Expired {
-        return Err("the certificate has expired, and clients would refuse it on every node".to_owned());
+        return Err("the certificate has expired; clients would reject it on every node".to_owned());
     }
     let catalog = Catalog::new(fleet, now);
     let before = catalog.hosts();
-    // Any other name is a label, which specs refer to. So is that of an import which never covered its name.
+    // Any other name is just a label that specs refer to, as is the name of an earlier import that did not cover that name.
     let is_host = name.starts_with("*.")
         || name.parse::<IpAddr>().is_ok()
         || before.iter().any(|selection| selection.host == name);
@@ -49,7 +49,9 @@ pub(super) fn check(fleet: &Fleet, entry: Entry, now: i64) -> Result<Vec<String>
         let reason = match validity {
             _ if !info.covers(&selection.host) => format!("is for {}", format_hosts(&info.hosts)),
             Validity::NotYetValid => "is not valid yet".to_owned(),
-            Validity::Valid | Validity::Expired => "is not for servers (extended key usage)".to_owned(),
+            Validity::Valid | Validity::Expired => {
+                "is not a server certificate (extended key usage)".to_owned()
+            }
         };
         return Err(format!(
             "app {} would have no usable certificate for {}, because this one {reason}: import it under another name, or \
@@ -75,7 +77,7 @@ pub(super) fn check(fleet: &Fleet, entry: Entry, now: i64) -> Result<Vec<String>
     Ok(warning.into_iter().chain(not_yet_valid).chain(mismatch).collect())
 }
 
-/// Whether a name ends like a domain, unlike `shop` and `shop.2025`.
+/// Whether a name ends in something like a top-level domain. `shop` and `shop.2025` do not.
 fn looks_like_host(name: &str) -> bool {
     name.rsplit_once('.')
         .is_some_and(|(_, last)| last.len() > 1 && last.bytes().all(|byte| byte.is_ascii_alphabetic()))

@@ -1,4 +1,5 @@
-//! The fleet's internal CA, for hosts that no public CA certifies and for mTLS towards targets.
+//! The fleet's internal CA. It issues certificates for hosts that no public CA certifies, and client certificates for
+//! mTLS to targets.
 
 use std::time::Duration;
 
@@ -13,16 +14,17 @@ use tracing::info;
 use super::{acme::propose, plan::SigningJob};
 use crate::{clock, replica::Replica, security};
 
-/// How far the start of a certificate's validity is dated back, because clocks differ.
+/// How far `notBefore` of a leaf certificate is backdated, to tolerate clock skew.
 const BACKDATE: Duration = Duration::from_secs(24 * 3600);
-/// The same for the CA. Clients keep it, so it cannot be replaced if the clock was ahead when it was made.
+/// How far `notBefore` of the root certificate is backdated. Clients keep it in their trust stores, so it cannot be
+/// replaced if the clock was ahead when it was created.
 const ROOT_BACKDATE: Duration = Duration::from_secs(366 * 24 * 3600);
 const ROOT_LIFETIME: Duration = Duration::from_secs(3650 * 24 * 3600);
-/// How long the certificate of an internal host is valid. Nobody notices a renewal, so a short life costs nothing.
+/// Validity period of a leaf certificate. Renewal is automatic and transparent, so a short period costs nothing.
 const LEAF_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
-/// Number of certificates in one log entry, which then has about 300 KiB.
+/// Maximum number of certificates in one Raft log entry, which is then about 300 KiB.
 const BATCH_SIZE: usize = 256;
-/// Longest common name (RFC 5280 appendix A). Clients look at the alternative name anyway.
+/// Maximum length of a common name (RFC 5280 appendix A). Clients match the subject alternative name anyway.
 const COMMON_NAME_BYTES_MAX: usize = 64;
 
 /// Signs certificates and stores them in the fleet. The first call creates the CA.
@@ -69,7 +71,7 @@ fn issue(fleet: &Fleet, batch: Vec<SigningJob>) -> anyhow::Result<Vec<(String, C
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        // RFC 5280 §4.2.1.1. Strict verifiers, such as that of Python 3.13, insist on it.
+        // RFC 5280 §4.2.1.1. Strict verifiers, such as that of Python 3.13, require this extension.
         params.use_authority_key_identifier_extension = true;
         set_validity(&mut params, BACKDATE, LEAF_LIFETIME);
         let (chain, key) =
@@ -79,7 +81,7 @@ fn issue(fleet: &Fleet, batch: Vec<SigningJob>) -> anyhow::Result<Vec<(String, C
     batch.into_iter().map(issue).collect()
 }
 
-/// The name in the certificate of the CA. After a restore it may differ from the name of the cluster.
+/// Returns the common name of the root certificate. After a restore it may not match the cluster's name.
 fn common_name(root: &Root) -> anyhow::Result<String> {
     let (_, pem) = x509_parser::pem::parse_x509_pem(root.certificate.as_bytes())?;
     let certificate = pem.parse_x509()?;

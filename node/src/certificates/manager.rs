@@ -1,4 +1,5 @@
-//! Orders, signs and renews certificates while this node leads. `plan` decides; `acme` and `internal` carry it out.
+//! Orders, signs and renews certificates while this node is the leader. `plan` decides what to do; `acme` and
+//! `internal` execute it.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -25,22 +26,22 @@ use super::{
 };
 use crate::{clock, config::Config, replica::Replica};
 
-/// How often the plan is made without an event: pauses and certificates end without one.
+/// How often to plan when nothing has changed. Backoffs and certificates expire without any event.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// After a plan that took long, the next one waits this many times as long. Thousands of hosts then take a bounded share
-/// of the control threads.
+/// After a slow planning pass, the next one is delayed by this multiple of its duration. This bounds the share of the
+/// control threads that thousands of hosts can take.
 const PLAN_PAUSE_FACTOR: u32 = 20;
 const SLOW_PLAN: Duration = Duration::from_millis(5);
-/// Most tasks that send requests to the CA at a time.
+/// Maximum number of tasks that actively send requests to the CA at the same time.
 const ACTIVE_TASKS_MAX: usize = 24;
-/// A task that is older waits for a validation, and makes way for others.
+/// A task older than this is assumed to be waiting for validation, and no longer counts as active.
 const SLOW_TASK_AGE: Duration = Duration::from_secs(10);
-/// Most tasks including the slow ones. Let's Encrypt allows 300 pending authorizations.
+/// Maximum number of tasks, including slow ones. Let's Encrypt allows 300 pending authorizations.
 const ALL_TASKS_MAX: usize = 250;
-/// Pause after a failure to update the contact, and the longest one that the CA may ask for.
+/// Minimum and maximum delay before a failed contact update is retried. The CA's `Retry-After` is clamped to this range.
 const CONTACT_RETRY_BOUNDS: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(24 * 3600));
 
-/// Runs on every node, and acts while the node leads.
+/// Runs the certificate manager. The task runs on every node, but is active only on the leader.
 pub(crate) async fn run(replica: Arc<Replica>, config: Arc<Config>) -> anyhow::Result<()> {
     let mut fleet = replica.fleet.clone();
     let mut interval = tokio::time::interval(INTERVAL);
@@ -58,7 +59,7 @@ pub(crate) async fn run(replica: Arc<Replica>, config: Arc<Config>) -> anyhow::R
             }
         }
         let now = fleet.borrow_and_update().clone();
-        // A leader that has taken control knows every order of the one before it.
+        // Once a leader has committed `TakeControl`, it has applied every order of the previous leader.
         let term = replica.leader_term().filter(|term| now.cluster.controller.term == *term);
         manager = match (term, manager) {
             (None, _) => None,
@@ -79,28 +80,28 @@ async fn join_next_task(manager: &mut Option<Manager>) -> Option<Result<TaskResu
     manager.as_mut()?.tasks.join_next().await
 }
 
-/// What this node does as long as it leads. Dropping it stops the work where it stands; another leader continues.
+/// The certificate manager of one leadership term. Dropping it aborts all tasks; the next leader resumes their work.
 struct Manager {
     term: u64,
     client: Arc<AcmeClient>,
     tasks: JoinSet<TaskResult>,
-    /// When each task has started.
+    /// Start time of each running task.
     running: BTreeMap<TaskKey, Instant>,
     /// How many more tasks the current plan may start.
     free_slots: usize,
-    /// The apps that `wanted` was made from.
+    /// The apps that `desired` was computed from.
     apps: OrdMap<AppName, Arc<App>>,
     desired: DesiredCertificates,
-    /// The certificates that `lives` was made from.
+    /// The certificates that `validities` was computed from.
     certificates: OrdMap<String, Arc<Certificate>>,
     validities: BTreeMap<String, CertificateValidity>,
-    /// When the CA is next asked about the renewal of each certificate that it has issued.
+    /// When to next poll the renewal information of each ACME certificate.
     next_renewal_info: BTreeMap<String, Instant>,
-    /// The issuer whose contact was last sent, and when that is repeated; `None`: it has succeeded.
+    /// The issuer whose contact was last sent to the CA, and when to retry; `None` if the update has not failed.
     contact: Option<(Arc<Issuer>, Option<Instant>)>,
 }
 
-/// What a task works on. There is one task for each at a time.
+/// Identifies what a task works on. At most one task runs per key.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum TaskKey {
     Name(String),
@@ -149,7 +150,7 @@ impl Manager {
             Ok(done) => done,
             Err(error) if error.is_cancelled() => return,
             Err(error) => {
-                // Whose task it was is not known, so all are planned again.
+                // The key of the failed task is unknown, so abort all tasks and plan them again.
                 warn!(%error, "a certificate task has failed");
                 self.tasks.abort_all();
                 self.running.clear();
@@ -177,7 +178,7 @@ impl Manager {
         while let Some(result) = self.tasks.try_join_next() {
             self.finish(result);
         }
-        // Read after the tasks have ended, so that it has their changes.
+        // Read the fleet after joining the finished tasks, so that it includes their changes.
         let fleet = &*self.client.replica.fleet();
         if fleet.trust.as_ref().is_none_or(|trust| trust.is_open) {
             return;
@@ -192,7 +193,7 @@ impl Manager {
         for step in plan(PlanInputs { fleet, desired: &self.desired, validities: &self.validities, now }) {
             match step {
                 Step::Sign(job) => jobs.push(job),
-                // Without a CA nothing can be ordered; `why_missing` says so.
+                // Nothing can be ordered without a CA; `missing_reason` reports that to the user.
                 Step::Order(_) if fleet.issuer.is_none() => {}
                 Step::Order(host) => self.start(Task::Order(host)),
                 Step::Forget(host) => self.start(Task::Forget(host)),
@@ -216,7 +217,8 @@ impl Manager {
         due.into_iter().for_each(|name| self.start(Task::RequestRenewalInfo(name)));
     }
 
-    /// Starts a task, unless there are as many as there may be. The next plan has it again.
+    /// Starts a task, unless the concurrency limit is reached or a task with the same key is running. A skipped task is
+    /// planned again in the next pass.
     fn start(&mut self, task: Task) {
         let key = match &task {
             Task::Order(name) | Task::Forget(name) | Task::Remove(name) | Task::RequestRenewalInfo(name) => {
@@ -236,7 +238,7 @@ impl Manager {
         }
     }
 
-    /// Reads the dates of the certificates that have changed.
+    /// Parses the validity periods of the certificates that have changed.
     fn refresh_validities(&mut self, fleet: &Fleet) {
         let before = std::mem::replace(&mut self.certificates, fleet.certificates.clone());
         for change in before.diff(&fleet.certificates) {
@@ -272,7 +274,7 @@ impl Manager {
     }
 }
 
-/// How many more tasks may start, given the ages of those that run. PURE.
+/// Returns how many more tasks may start, given the ages of the running ones. PURE.
 fn free_slots(ages: impl ExactSizeIterator<Item = Duration>) -> usize {
     let all = ages.len();
     let active = ages.filter(|age| *age < SLOW_TASK_AGE).count();
@@ -310,8 +312,8 @@ impl Task {
             Self::Remove(name) => acme::propose(replica, CertificateChange::Remove { name }).await,
         };
         if let Err(error) = result {
-            warn!(error = format!("{error:#}"), "failed to change the fleet's certificates");
-            // The next plan has the same task.
+            warn!(error = format!("{error:#}"), "failed to update the fleet's certificates");
+            // The next plan contains the same task, so delay the retry.
             sleep(INTERVAL).await;
         }
         None

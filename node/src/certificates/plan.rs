@@ -1,4 +1,4 @@
-//! Which certificates are ordered or signed now, and how long to wait after a failure. PURE.
+//! Decides which certificates to order or sign now, and how long to back off after a failure. PURE.
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
@@ -12,34 +12,35 @@ use super::{
 };
 
 const HOUR_MS: u64 = 3_600_000;
-/// The shortest time between the arrival of a certificate and its renewal, by the number of early renewals in a row.
-/// Let's Encrypt issues five certificates a week for a name.
+/// Minimum time between the issuance of a certificate and its renewal, indexed by the number of consecutive early
+/// renewals. Let's Encrypt issues five certificates per name and week.
 const RENEWAL_DELAYS_MS: [u64; 4] = [10_000, HOUR_MS, 6 * HOUR_MS, 36 * HOUR_MS];
-/// A certificate that is not the host's own stops covering it in the last tenth of its life, but not before this is left.
+/// An import or wildcard stops counting as coverage for a host in the last tenth of its lifetime, but at most this long
+/// before it expires. The host then gets its own certificate.
 const HANDOVER_MS_MAX: u64 = 7 * 24 * HOUR_MS;
-/// Pause after a failure that has cost no validation at the CA.
+/// Retry delay after a failure that did not use up a validation attempt at the CA.
 const SHORT_RETRY_DELAY: Duration = Duration::from_secs(10);
-/// An order that has had temporary failures for this long is given up for a new one.
+/// An order that has had temporary failures for this long is abandoned and replaced by a new one.
 const STUCK_ORDER_MS: u64 = HOUR_MS;
-/// Longest `Retry-After` that is obeyed. Let's Encrypt's limits last a week.
+/// Maximum `Retry-After` that is honored. Let's Encrypt's rate limits last up to a week.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// When a certificate is valid, and what else decides about its renewal.
+/// A certificate's validity period, and the other inputs that decide when it is renewed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct CertificateValidity {
     pub(super) not_before: Timestamp,
     pub(super) not_after: Timestamp,
     /// Whether the certificate is valid for the host that it is named after.
     pub(super) covers_name: bool,
-    /// Whether it has no Authority Key Identifier, like the internal certificates of version 0.2.
+    /// Whether the certificate has no Authority Key Identifier, like the internal certificates of version 0.2.
     pub(super) lacks_authority_key_id: bool,
-    /// When the CA would like to renew it; `None`: it has not said.
+    /// The CA's suggested renewal window (RFC 9773), or `None` if it has not provided one.
     pub(super) renewal_window: Option<(Timestamp, Timestamp)>,
-    /// How many certificates before this one, in a row, were replaced in the first third of their life.
+    /// Number of consecutive earlier certificates that were replaced in the first third of their lifetime.
     pub(super) early_renewals: usize,
 }
 
-/// The two clocks: one for pauses, one for certificates.
+/// The current time on both clocks: the fleet clock for backoffs, and the wall clock for certificate validity.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ClockReadings {
     pub(super) fleet: Timestamp,
@@ -48,12 +49,12 @@ pub(super) struct ClockReadings {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Order a certificate, or continue the order that is open.
+    /// Order a certificate for this host, or resume its open order.
     Order(String),
     Sign(SigningJob),
-    /// Nobody needs what was ordered.
+    /// Discard this host's order, which no app needs any more.
     Forget(String),
-    /// Nobody needs the certificate.
+    /// Remove this certificate, which no app needs any more.
     Remove(String),
 }
 
@@ -61,11 +62,11 @@ pub(super) enum Step {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct SigningJob {
     pub(super) host: String,
-    /// The name to store it under.
+    /// The name under which the certificate is stored.
     pub(super) name: String,
 }
 
-/// What follows a failure.
+/// How to retry after a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Retry {
     pub(super) after: Duration,
@@ -73,17 +74,17 @@ pub(super) struct Retry {
     pub(super) ends_order: bool,
 }
 
-/// Everything that the plan is made from.
+/// The inputs of certificate planning.
 #[derive(Clone, Copy)]
 pub(super) struct PlanInputs<'a> {
     pub(super) fleet: &'a Fleet,
     pub(super) desired: &'a DesiredCertificates,
-    /// Of all certificates, by name.
+    /// The validity of every stored certificate, by name.
     pub(super) validities: &'a BTreeMap<String, CertificateValidity>,
     pub(super) now: ClockReadings,
 }
 
-/// Returns what is to be done now, the most urgent first.
+/// Returns the steps to take now, most urgent first.
 pub(super) fn plan(inputs: PlanInputs<'_>) -> Vec<Step> {
     let PlanInputs { fleet, desired, validities, now } = inputs;
     let (mut due, mut unneeded) = (Vec::new(), Vec::new());
@@ -91,7 +92,7 @@ pub(super) fn plan(inputs: PlanInputs<'_>) -> Vec<Step> {
         let name = inputs.storage_name(host, *origin);
         let own = fleet.certificates.get(&name).filter(|existing| existing.origin == *origin);
         let own = own.and_then(|existing| Some((existing.since, validities.get(&name)?)));
-        // The order of a host with both kinds is that of ACME.
+        // If a host needs both an ACME and an internal certificate, its order record belongs to the ACME one.
         let order = fleet
             .orders
             .get(host)
@@ -115,8 +116,7 @@ pub(super) fn plan(inputs: PlanInputs<'_>) -> Vec<Step> {
                 ((is_due || is_open) && may_try).then(|| Step::Order(host.clone()))
             }
         };
-        // Hosts without a certificate come first, those that have failed least before the others; then those that lose
-        // theirs soonest.
+        // Hosts without a certificate come first, fewest failures first; then the hosts whose certificate expires soonest.
         due.extend(step.map(|step| {
             ((own.map(|(_, validity)| validity.not_after), order.map_or(0, |order| order.failures)), step)
         }));
@@ -135,7 +135,8 @@ impl PlanInputs<'_> {
         self.desired.contains(&(host.to_owned(), origin))
     }
 
-    /// The name of a host's own certificate. That is the host, unless an internal one has to make way for another kind.
+    /// Returns the name under which a host's own certificate is stored: the host name, with a suffix for an internal
+    /// certificate if another kind needs the plain name.
     fn storage_name(&self, host: &str, origin: Origin) -> String {
         let suffixed = format!("{host}{INTERNAL_SUFFIX}");
         let is_taken = || {
@@ -157,10 +158,11 @@ impl PlanInputs<'_> {
             && !self.fleet.certificates.contains_key(&self.storage_name(host, Origin::Internal))
     }
 
-    /// Whether a host needs no certificate of its own, because an import or a wildcard serves it for a good while yet.
+    /// Whether a host needs no certificate of its own, because it is covered by an import or a wildcard that is not
+    /// close to expiry.
     ///
-    /// A wildcard counts only while the fleet renews it, and only for a host that has none of its own. So the wildcard of one
-    /// app changes nothing for the hosts of another.
+    /// A wildcard counts only while the fleet renews it, and only for a host that has no certificate of its own. One
+    /// app's wildcard therefore does not affect the existing certificates of another app.
     fn is_covered(&self, host: &str, origin: Origin, has_own: bool) -> bool {
         desired::candidates(self.fleet, host, origin).any(|(name, certificate, fit)| {
             let covered_host = name.trim_end_matches(INTERNAL_SUFFIX);
@@ -183,7 +185,7 @@ impl PlanInputs<'_> {
         if self.is_desired(host, Origin::Internal) {
             return !order.is_asked_for || order.open.is_some();
         }
-        // A certificate of an earlier CA stays marked, for the app that needs it next.
+        // A certificate from a previous CA stays marked for renewal, for the next app that needs it.
         !(order.is_asked_for && order.open.is_none() && self.fleet.certificates.contains_key(host))
     }
 
@@ -205,13 +207,13 @@ impl CertificateValidity {
         self.not_after.0.saturating_sub(self.not_before.0)
     }
 
-    /// The CA's window, unless it makes no sense (RFC 9773 §4.2) or would let the certificate expire.
+    /// Returns the CA's renewal window, unless it is invalid (RFC 9773 §4.2) or ends after the certificate expires.
     fn usable_window(&self) -> Option<(Timestamp, Timestamp)> {
         self.renewal_window.filter(|(from, to)| from < to && *to <= self.not_after)
     }
 }
 
-/// `since` is when the certificate arrived.
+/// Whether a certificate is due for renewal. `since` is when it was stored, on the fleet clock.
 fn is_due(
     host: &str,
     origin: Origin,
@@ -221,17 +223,18 @@ fn is_due(
 ) -> bool {
     let is_time = renewal_time(host, validity) <= now.wall;
     if origin == Origin::Internal {
-        // One that is not valid yet was signed while a clock was ahead.
+        // A certificate that is not valid yet was signed while a clock was ahead.
         return is_time || now.wall < validity.not_before || validity.lacks_authority_key_id;
     }
-    // Only the CA may ask for a renewal at once. Otherwise a clock is wrong, and the next certificate will be due as well.
+    // Only the CA's window justifies an immediate renewal. Otherwise a clock is wrong, and the next certificate would
+    // be due at once too.
     let step = validity.early_renewals + usize::from(validity.usable_window().is_none());
     let delay = RENEWAL_DELAYS_MS[step.min(RENEWAL_DELAYS_MS.len() - 1)].min(validity.lifetime_ms() / 4);
     is_time && since.0.saturating_add(delay) <= now.fleet.0
 }
 
-/// When a certificate is to be renewed: in the window of its CA, or else before two thirds of its life. Each host has its
-/// own moment, so that certificates that came together are not renewed together.
+/// Returns when to renew a certificate: within the CA's window if there is one, otherwise shortly before two thirds of
+/// its lifetime. Per-host jitter keeps certificates that were issued together from being renewed together.
 fn renewal_time(host: &str, validity: &CertificateValidity) -> Timestamp {
     let (jitter, length) = (jitter(host), validity.lifetime_ms());
     match validity.usable_window() {
@@ -242,7 +245,7 @@ fn renewal_time(host: &str, validity: &CertificateValidity) -> Timestamp {
     }
 }
 
-/// A number below 1000 that a host always has (FNV-1a).
+/// Returns a deterministic number below 1000 for a host (FNV-1a).
 fn jitter(host: &str) -> u64 {
     let hash = host.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
@@ -250,7 +253,7 @@ fn jitter(host: &str) -> u64 {
     (hash >> 32) % 1000
 }
 
-/// Decides what follows a failure. `order` is the state of the host before it.
+/// Decides how to retry after a failure. `order` is the host's order state before the failure is recorded.
 pub(super) fn retry(failure: &Failure, order: &Order, now: Timestamp) -> Retry {
     let backoff = backoff(order.failures.saturating_add(1));
     let is_stuck =
@@ -265,10 +268,10 @@ pub(super) fn retry(failure: &Failure, order: &Order, now: Timestamp) -> Retry {
     Retry { after: after.max(failure.retry_after.unwrap_or_default().min(RETRY_AFTER_MAX)), ends_order }
 }
 
-/// Whether a failure ends an order that `cert renew` has just resumed, so that the operator gets a new one in place of one
-/// that is stuck. `before` is the state of the host at the start of the attempt.
+/// Whether a failure ends an order that `cert renew` has just resumed, so that the operator gets a new order instead of
+/// the stuck one. `before` is the host's order state at the start of the attempt.
 pub(super) fn ends_resumed_order(failure: &Failure, before: &Order) -> bool {
-    // The request for a renewal clears the problem.
+    // A renewal request clears `problem`.
     let is_resumed = before.is_asked_for && before.open.is_some() && before.problem.is_empty();
     is_resumed && failure.cause == Cause::Temporary
 }
@@ -290,7 +293,7 @@ pub(super) fn challenge_type(
     let is_applicable = |kind: &&ChallengeKind| match kind {
         // RFC 8555 §7.1.3: a wildcard has no server to connect to.
         ChallengeKind::Http => !is_wildcard,
-        // RFC 8738 §6 would need the reverse name of the address.
+        // tls-alpn-01 for an IP address would need its reverse DNS name as SNI (RFC 8738 §6).
         ChallengeKind::Tls => !is_wildcard && !is_address,
         ChallengeKind::Dns => !is_address,
     };

@@ -1,4 +1,5 @@
-//! Which certificate each app serves for each of its hosts, and why. PURE. The data plane chooses by the same rule.
+//! Computes which certificate each app serves for each of its hosts, and why. PURE. The data plane uses the same
+//! selection rule.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,22 +14,22 @@ use serde_json::Value;
 use super::desired;
 use crate::security::PREFIX;
 
-/// The certificates of a fleet, as nodes choose from them at one moment.
+/// The fleet's certificates at one point in time, indexed for selection as on the nodes.
 pub(super) struct Catalog<'a> {
     fleet: &'a Fleet,
     /// The certificates without their keys.
     pub(super) store: Store,
-    /// In seconds since 1970.
+    /// The current time, in seconds since the Unix epoch.
     now: i64,
 }
 
-/// What an app serves for one host.
+/// The result of certificate selection for one host of an app.
 pub(super) struct HostSelection<'a> {
     pub(super) app: &'a str,
     pub(super) host: String,
-    /// Who is to issue the certificate; [`Origin::Imported`] if not the fleet.
+    /// The issuer that the app requests; [`Origin::Imported`] if the fleet does not issue the certificate.
     origin: Origin,
-    /// The certificates of the fleet that cover the host, the best first.
+    /// The fleet's certificates that cover the host, best match first.
     pub(super) ranked: Ranked,
     /// Whether the listener has certificates from files or secrets too, which only the nodes read.
     has_files: bool,
@@ -44,7 +45,7 @@ impl<'a> Catalog<'a> {
         Self { fleet, store, now }
     }
 
-    /// All hosts of all apps, as they serve and as they are to serve.
+    /// Returns the selection for every host of every app, for both the serving and the desired specs.
     pub(super) fn hosts(&self) -> Vec<HostSelection<'a>> {
         let mut all: Vec<HostSelection<'_>> = self.specs().flat_map(|spec| self.hosts_of(spec)).collect();
         all.sort_by(|one, other| one.key().cmp(&other.key()));
@@ -52,7 +53,7 @@ impl<'a> Catalog<'a> {
         all
     }
 
-    /// The apps that use each certificate, by its name. `hosts` is the result of [`Self::hosts`].
+    /// Returns the apps that use each certificate, by certificate name. `hosts` is the result of [`Self::hosts`].
     pub(super) fn apps_by_certificate(
         &self,
         hosts: &[HostSelection<'a>],
@@ -81,26 +82,26 @@ impl<'a> Catalog<'a> {
         users
     }
 
-    /// Says why a host has the certificate that it has, or why it has none.
+    /// Explains why a host's certificate was selected, or why the host has none.
     pub(super) fn reason(&self, selection: &HostSelection<'_>) -> String {
         let waiting = || desired::missing_reason(self.fleet, &selection.host, selection.origin);
         let Some((rank, _)) = selection.ranked.first() else {
             return match (selection.origin, selection.has_files) {
                 (Origin::Ordered | Origin::Internal, _) => format!("waiting: {}", waiting()),
-                (Origin::Imported, true) => "left to the files and secrets on each node".to_owned(),
+                (Origin::Imported, true) => "depends on the files and secrets on each node".to_owned(),
                 (Origin::Imported, false) => "none of the app's certificates covers the host".to_owned(),
             };
         };
         let kind = match (rank.kind, selection.origin) {
             (Kind::Imported, Origin::Imported) => "provided",
-            (Kind::Imported, Origin::Ordered | Origin::Internal) => "imported for the name",
+            (Kind::Imported, Origin::Ordered | Origin::Internal) => "imported for this host",
             (Kind::Acme, _) => "from ACME",
             (Kind::Internal, _) => "from the internal CA",
         };
         let has_candidate_with =
             |validity| selection.ranked.iter().any(|(other, _)| other.validity == validity);
         let remarks = [
-            (rank.is_wildcard, "by a wildcard".to_owned()),
+            (rank.is_wildcard, "matched by a wildcard".to_owned()),
             (rank.validity == Validity::Expired, "expired, and there is no valid one".to_owned()),
             (rank.validity == Validity::NotYetValid, "not valid yet, and there is no valid one".to_owned()),
             (
@@ -115,7 +116,8 @@ impl<'a> Catalog<'a> {
         let mut parts = vec![kind.to_owned()];
         parts.extend(remarks.into_iter().filter_map(|(applies, remark)| applies.then_some(remark)));
         parts.extend(
-            (rank.fit != Fit::Requested).then(|| format!("until the requested kind arrives: {}", waiting())),
+            (rank.fit != Fit::Requested)
+                .then(|| format!("until the requested kind is issued: {}", waiting())),
         );
         parts.join(", ")
     }
@@ -151,7 +153,7 @@ impl<'a> Catalog<'a> {
         all
     }
 
-    /// Chooses among the certificates that a listener names.
+    /// Selects among the certificates that a listener lists explicitly.
     fn select_from_listed(&self, app: &'a str, host: String, listed: &[Certificate]) -> HostSelection<'a> {
         let stored = |certificate: &Certificate| match certificate {
             Certificate::Named(name) if !name.starts_with(PREFIX) => self.store.get(name),
@@ -172,25 +174,26 @@ impl HostSelection<'_> {
         (self.app, &self.host, desired::request_of(self.origin))
     }
 
-    /// The certificate, if clients can be expected to accept it.
+    /// Returns the selected certificate, if clients can be expected to accept it.
     pub(super) fn usable(&self) -> Option<&Entry> {
         let (rank, entry) = self.ranked.first()?;
         (rank.fit == Fit::Requested && rank.validity == Validity::Valid && !entry.facts.is_not_for_servers)
             .then_some(entry)
     }
 
-    /// Whether the host has no certificate that clients accept, as far as the fleet can tell.
+    /// Whether the host is known to have no certificate that clients accept. Certificate files on nodes cannot be
+    /// checked here.
     pub(super) fn has_problem(&self) -> bool {
         self.usable().is_none() && !(self.has_files && self.ranked.is_empty())
     }
 }
 
-/// Whether a listener serves whichever certificates there are.
+/// Whether a TLS listener specifies no certificate, and so may serve any available one.
 fn accepts_any_certificate(listen: &Listen) -> bool {
     desired::origin_of(listen).is_none() && listen.tls.as_ref().is_some_and(|tls| tls.certificate.is_empty())
 }
 
-/// Certificates that a spec names, wherever it does.
+/// Returns the certificate names referenced anywhere in a spec, given as JSON.
 fn certificate_names(value: &Value) -> Vec<String> {
     match value {
         Value::Array(items) => items.iter().flat_map(certificate_names).collect(),
@@ -217,7 +220,7 @@ pub(super) mod tests {
     use super::*;
     use crate::certificates::desired::tests::add_app;
 
-    /// The middle of 2025.
+    /// 1 July 2025, in seconds since the Unix epoch.
     pub(in crate::certificates) const NOW: i64 = 1_751_328_000;
 
     /// A certificate that is valid for one year.
@@ -266,13 +269,13 @@ pub(super) mod tests {
         assert_eq!(
             hosts.iter().map(line).collect::<Vec<_>>(),
             [
-                "any file.example: - left to the files and secrets on each node",
+                "any file.example: - depends on the files and secrets on each node",
                 "any shop.example: new provided, another one has expired",
                 "named blog.example: -! none of the app's certificates covers the host",
                 "named shop.example: new provided",
                 "previews *.corp.example: *.corp.example from the internal CA",
                 "public a.corp.example: a.corp.example from ACME",
-                "public b.corp.example: -! waiting: no CA is configured to order it from: write `[acme]` into a spec",
+                "public b.corp.example: -! waiting: no CA is configured: add an `[acme]` section to a spec",
             ]
         );
         let users = catalog.apps_by_certificate(&hosts);

@@ -1,15 +1,15 @@
-//! `[metrics]`: how much the node keeps of what it counts.
+//! `[metrics]`: limits on metric cardinality.
 
 use serde::Deserialize;
 
-/// A scrape of so many series is about 20 MiB, and takes a tenth of a second.
+/// Default series limit. A scrape of this many series is about 20 MiB and takes about 100 ms.
 const SERIES_MAX: usize = 200_000;
 
-/// `[metrics]`: bounds on `/metrics`.
+/// `[metrics]`: limits on the number of series in `/metrics`.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct MetricsSection {
-    /// Number of series from which on the routes and targets of apps that want them in detail are counted together, as
+    /// Number of series at which further routes and targets of apps with detailed metrics are aggregated as
     /// `__other__`. Default: 200,000.
     pub series_max: Option<usize>,
 }

@@ -1,4 +1,4 @@
-//! `[otlp]`: who gets the traces and the metrics of the node.
+//! `[otlp]`: export of the node's traces and metrics to an OTLP collector.
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
@@ -8,42 +8,42 @@ use serde::Deserialize;
 
 use super::{Remote, duration};
 
-/// How often metrics are sent, where nobody says another time: what collectors expect.
+/// Default interval between metric exports, which is what collectors expect.
 const DEFAULT_METRICS_INTERVAL: Duration = Duration::from_secs(60);
 
-/// `[otlp]`: a receiver of OTLP, the protocol of OpenTelemetry. It gets the traces of apps that trace, and the metrics.
+/// `[otlp]`: the OpenTelemetry (OTLP) collector that receives the metrics, and the traces of apps with tracing enabled.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct OtlpSection {
-    /// `http://HOST:PORT` or `https://HOST:PORT` of the receiver. Default: there is none.
+    /// `http://HOST:PORT` or `https://HOST:PORT` of the collector. Default: none, which disables the export.
     pub endpoint: Option<String>,
     pub protocol: Option<OtlpProtocol>,
-    /// Header fields of every message, such as a token.
+    /// Headers added to every export request, such as an authorization token.
     pub headers: BTreeMap<String, String>,
-    /// PEM file with the authorities that the receiver's certificate may come from. Default: those of the machine.
+    /// PEM file with the CA certificates used to verify the collector. Default: the system roots.
     pub ca: Option<PathBuf>,
-    /// Time between two reports of metrics; zero = none. Default: 1 minute.
+    /// Interval between metric exports; zero disables them. Default: 1 minute.
     #[serde(with = "duration")]
     pub metrics_every: Option<Duration>,
 }
 
-/// How messages travel.
+/// The OTLP transport protocol.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OtlpProtocol {
     #[default]
     Grpc,
-    /// Protobuf in requests of HTTP/1.1.
+    /// Protobuf over HTTP/1.1.
     Http,
 }
 
-/// The receiver of traces and metrics.
+/// Validated settings for exporting traces and metrics to an OTLP collector.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OtlpConfig {
     pub receiver: Remote,
     pub protocol: OtlpProtocol,
     pub headers: HeaderMap,
-    /// Time between two reports of metrics; zero = none.
+    /// Interval between metric exports; zero disables them.
     pub metrics_every: Duration,
 }
 
@@ -53,7 +53,7 @@ impl OtlpSection {
         let Some(endpoint) = endpoint else {
             let is_empty =
                 protocol.is_none() && headers.is_empty() && ca.is_none() && metrics_every.is_none();
-            ensure!(is_empty, "[otlp] has no endpoint: write one, such as \"http://collector:4317\"");
+            ensure!(is_empty, "[otlp] has no endpoint: set one, such as \"http://collector:4317\"");
             return Ok(None);
         };
         let protocol = protocol.unwrap_or_default();
@@ -61,15 +61,15 @@ impl OtlpSection {
             OtlpProtocol::Grpc => 4317,
             OtlpProtocol::Http => 4318,
         };
-        let receiver = Remote::parse(&endpoint, ca, Some(default_port)).context("[otlp] endpoint")?;
+        let receiver = Remote::parse(&endpoint, ca, Some(default_port)).context("invalid [otlp] endpoint")?;
         ensure!(
             protocol == OtlpProtocol::Http || receiver.path.is_empty(),
-            "[otlp] endpoint = \"{endpoint}\": only protocol = \"http\" has a path"
+            "[otlp] endpoint = \"{endpoint}\": a path requires protocol = \"http\""
         );
         let headers = headers.into_iter().map(|(name, value)| {
-            let invalid_header = || format!("[otlp] headers: `{name}` cannot be sent with this value");
+            let invalid_header = || format!("[otlp] headers: `{name}` has an invalid name or value");
             let mut value = HeaderValue::from_str(&value).with_context(invalid_header)?;
-            // It may be a token, which nobody shall find in a log.
+            // The value may be a token, which must not appear in logs.
             value.set_sensitive(true);
             anyhow::Ok((HeaderName::from_bytes(name.as_bytes()).with_context(invalid_header)?, value))
         });
@@ -119,8 +119,8 @@ mod tests {
             ("endpoint = \"collector:4317\"", "is not http://HOST:PORT"),
             ("endpoint = \"ftp://collector\"", "is not http://HOST:PORT"),
             ("endpoint = \"http://collector\"\nca = \"a.pem\"", "this one is http"),
-            ("endpoint = \"http://collector/otlp\"", "only protocol = \"http\" has a path"),
-            ("endpoint = \"http://collector\"\nheaders = { \"a b\" = \"c\" }", "`a b` cannot be sent"),
+            ("endpoint = \"http://collector/otlp\"", "a path requires protocol = \"http\""),
+            ("endpoint = \"http://collector\"\nheaders = { \"a b\" = \"c\" }", "`a b` has an invalid name"),
         ] {
             let error = resolve(text).unwrap_err();
             assert!(error.contains(reason), "{text}: {error}");

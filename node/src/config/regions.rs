@@ -1,4 +1,4 @@
-//! `[regions.NAME]`: other clusters that the dashboard shows beside its own.
+//! `[regions.NAME]`: other clusters that the dashboard shows in addition to the local one.
 
 use std::path::PathBuf;
 
@@ -7,15 +7,16 @@ use serde::Deserialize;
 
 use super::Remote;
 
-/// `[regions.NAME]`: where the dashboard of another region is, and what lets this node read it.
+/// `[regions.NAME]`: the URL of another region's dashboard, and the credentials for reading it.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RegionSection {
-    /// `http://HOST:PORT` or `https://HOST:PORT` of the dashboard there.
+    /// `http://HOST:PORT` or `https://HOST:PORT` of the region's dashboard.
     pub url: String,
-    /// File with the token of a viewer there. It is read each time, so it can be replaced. Default: no token is sent.
+    /// File with a viewer token for the region. It is read on each use, so the token can be rotated. Default: no token
+    /// is sent.
     pub token_file: Option<PathBuf>,
-    /// PEM file with the authorities that the certificate there may come from. Default: those of the machine.
+    /// PEM file with the CA certificates used to verify the region's dashboard. Default: the system roots.
     pub ca: Option<PathBuf>,
 }
 
@@ -24,14 +25,14 @@ pub struct RegionSection {
 pub struct OtherRegion {
     pub name: String,
     pub dashboard: Remote,
-    /// File with the token of a viewer there; `None` = no token is sent.
+    /// File with a viewer token for the region; `None` = no token is sent.
     pub token_file: Option<PathBuf>,
 }
 
 impl RegionSection {
     pub(super) fn resolve(self, name: String) -> anyhow::Result<OtherRegion> {
-        let dashboard =
-            Remote::parse(&self.url, self.ca, None).with_context(|| format!("[regions.{name}] url"))?;
+        let dashboard = Remote::parse(&self.url, self.ca, None)
+            .with_context(|| format!("invalid [regions.{name}] url"))?;
         Ok(OtherRegion { name, dashboard, token_file: self.token_file })
     }
 }

@@ -7,7 +7,8 @@ use super::decide::Difference;
 use crate::replica::Replica;
 
 impl Replica {
-    /// The alarms that wait for an operator to clear them, followed by those that last as long as their cause.
+    /// Returns the stored alarms, which an operator must clear, followed by the active ones, which end when their cause
+    /// does.
     pub(crate) fn alarms(&self) -> Vec<v1::Alarm> {
         let fleet = self.fleet();
         let raised = fleet.recovery.alarms.iter().map(|(id, Alarm { node, store, time })| v1::Alarm {
@@ -25,9 +26,9 @@ impl Replica {
                 Difference::History => "have committed different histories",
             };
             Some(format!(
-                "nodes {one} and {other} {detail}; the one in the minority rejoins by itself. Without a majority, start \
-                 the voters that are down, or stop the wrong node and run `flotilla --addr NODE cluster recover` for \
-                 the right one"
+                "nodes {one} and {other} {detail}; the node in the minority rejoins automatically. If there is no \
+                 majority, start the voters that are down, or stop the node with the wrong state and run \
+                 `flotilla --addr NODE cluster recover` for the correct one"
             ))
         };
         let state = self.consistency.state();

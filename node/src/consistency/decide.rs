@@ -1,4 +1,4 @@
-//! Decides what a member does about what its peers report. PURE.
+//! Decides what a member does based on the state that its peers report. PURE.
 //!
 //! | finding | with a live quorum | without one |
 //! |---|---|---|
@@ -6,13 +6,13 @@
 //! | the history differs | rejoin with an alarm | alarm; the two sides reject each other's Raft messages |
 //! | the cluster was recovered elsewhere | stay | join it, unless this side kept accepting writes |
 //!
-//! A store is only ever set aside in favour of a cluster that can admit the node at once.
+//! A store is set aside only if the destination cluster can admit the node immediately.
 
 use std::collections::BTreeSet;
 
 use flotilla_raft_store::{ClusterId, Identity, NodeId, types::LogId};
 
-/// This node, and everything that answered its poll.
+/// The state of this node and of every node that responded to its poll.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClusterView {
     pub(crate) me: LocalNode,
@@ -29,10 +29,10 @@ pub(crate) struct LocalNode {
     pub(crate) id: NodeId,
     pub(crate) name: String,
     pub(crate) cluster: ClusterRef,
-    /// `None` while the store cannot be opened.
+    /// This node's log state; `None` while the store cannot be opened.
     pub(crate) log: Option<LogState>,
     pub(crate) participation: Participation,
-    /// The leader with a quorum that this node follows, or is.
+    /// The current leader, which may be this node; `None` if no leader with a quorum is known.
     pub(crate) leader: Option<NodeId>,
     /// Whether the cluster has no other member.
     pub(crate) is_only_member: bool,
@@ -57,12 +57,12 @@ pub(crate) struct LogState {
 pub(crate) struct PeerState {
     pub(crate) id: NodeId,
     pub(crate) name: String,
-    /// `None` if the peer has no store, or runs a version that does not report it.
+    /// The peer's log state; `None` if the peer has no store, or runs a version that does not report it.
     pub(crate) log: Option<LogState>,
     pub(crate) last_index: u64,
     pub(crate) leader: Option<NodeId>,
     pub(crate) is_leader: bool,
-    /// Whether the peer can vote: it has a store, and that is not stale.
+    /// Whether the peer can vote: it has a store, and the store is not stale.
     pub(crate) can_vote: bool,
     pub(crate) is_stale: bool,
     /// Highest committed log index that the peer knows this node to have stored.
@@ -75,7 +75,7 @@ pub(crate) struct PeerState {
     pub(crate) keeps_history: bool,
 }
 
-/// A node of another cluster with the same origin.
+/// A node of another cluster that shares this cluster's origin, because `cluster recover` split them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RelatedNode {
     pub(crate) relation: ClusterRelation,
@@ -84,32 +84,32 @@ pub(crate) struct RelatedNode {
     pub(crate) is_leader: bool,
     pub(crate) is_read_only: bool,
     pub(crate) keeps_history: bool,
-    /// Whether that cluster has removed this node, and would not admit it.
+    /// Whether the related cluster has removed this node and would not admit it.
     pub(crate) has_removed_us: bool,
     pub(crate) lacks_our_history: bool,
     pub(crate) lacks_our_write: bool,
     pub(crate) has_write_we_lack: bool,
-    /// Whether this node's cluster was still running after the rival was recovered from it.
+    /// Whether this node's cluster was still running after the related cluster was recovered from it.
     pub(crate) we_ran_after_recovery: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum ClusterRelation {
-    /// The rival was recovered from this cluster.
+    /// The other cluster was recovered from this one.
     #[default]
     Successor,
-    /// This cluster was recovered from the rival.
+    /// This cluster was recovered from the other one.
     Predecessor,
-    /// Both were recovered from the same cluster.
+    /// Both clusters were recovered from the same cluster.
     Sibling,
 }
 
-/// What has become of this node's id, as a peer knows it.
+/// The status of this node's id according to a peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum MembershipStatus {
     #[default]
     Current,
-    /// The node has rejoined under a newer id, so this store is older than that.
+    /// The node has rejoined under a newer id, so this store predates the rejoin.
     Replaced,
     Removed,
 }
@@ -129,7 +129,7 @@ pub(crate) enum Participation {
     Full,
     /// The store has lost entries that the node acknowledged. The node neither votes nor accepts entries.
     Stale,
-    /// The store was stale, and the node votes again, but only for a log that reaches `floor`.
+    /// The store was stale. The node votes again, but only for a candidate whose log reaches `floor`.
     Resumed { floor: Option<LogId> },
 }
 
@@ -137,11 +137,12 @@ pub(crate) enum Participation {
 pub(crate) struct Decision {
     pub(crate) action: Action,
     pub(crate) is_stale: bool,
-    /// Whether changes of users are refused.
+    /// Whether user changes are rejected.
     pub(crate) is_read_only: bool,
-    /// Whether this node has acknowledged writes that a recovered cluster lacks, and will not join that by itself.
+    /// Whether this node has acknowledged writes that a recovered cluster lacks, and so will not join that cluster
+    /// automatically.
     pub(crate) keeps_history: bool,
-    /// Conditions that need an operator, each with what to do.
+    /// Messages about conditions that need an operator, each with the steps to take.
     pub(crate) alarms: Vec<String>,
 }
 
@@ -151,7 +152,7 @@ pub(crate) enum Action {
     None,
     /// Enter `term`, and take part in Raft again.
     Resume { floor: Option<LogId>, term: u64 },
-    /// Enter `term`, because this node leads with a state that the majority does not share.
+    /// Step down by entering `term`, because this node is the leader but its state differs from the majority's.
     StepDown { term: u64 },
     /// Set the store aside and join under a new id.
     Rejoin(Destination),
@@ -165,7 +166,7 @@ pub(crate) enum Action {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Destination {
     pub(crate) cluster: ClusterRef,
-    /// Addresses at which its members may be.
+    /// Addresses at which members of the cluster may be reachable.
     pub(crate) addresses: Vec<String>,
     /// Whether the store has committed entries that the cluster lacks.
     pub(crate) has_diverged: bool,
@@ -199,7 +200,7 @@ pub(super) fn decide(view: &ClusterView) -> Decision {
 }
 
 impl ClusterView {
-    /// Where `cluster rejoin` takes this node: to a rival that has a leader, or else back into its own cluster.
+    /// Returns the destination for `cluster rejoin`: a related cluster that has a leader, or else this node's own cluster.
     pub(crate) fn manual_destination(&self) -> Option<Destination> {
         if let Some(related) =
             self.related_nodes.iter().find(|related| related.is_leader && !related.has_removed_us)
@@ -207,7 +208,7 @@ impl ClusterView {
             return Some(self.destination(&related.cluster, related.lacks_our_history));
         }
         let leader = self.leader()?;
-        // The leader's quorum may depend on this node, and only a quorum without it can admit it again.
+        // The leader's quorum may depend on this node. Readmitting the node requires a quorum without it.
         let voters = &leader.log.as_ref().or(self.me.log.as_ref())?.voters;
         let remaining = self.peers.iter().filter(|peer| peer.can_vote && voters.contains(&peer.id)).count();
         (remaining * 2 > voters.len())
@@ -218,14 +219,15 @@ impl ClusterView {
         self.peers.iter().find(|peer| peer.is_leader)
     }
 
-    /// The peers whose memory of this node counts. A node that follows a live quorum listens to its leader alone, because
-    /// the history of that quorum wins; and what a peer remembers of another history means nothing in this one.
+    /// Returns the peers whose records about this node are trusted. A node that follows a leader with a quorum trusts
+    /// only that leader, because the quorum's history wins. Peers with a divergent history are ignored, because their
+    /// log indexes are not comparable.
     fn trusted_peers(&self) -> impl Iterator<Item = &PeerState> {
         let shares_history = |peer: &&PeerState| peer.difference != Some(Difference::History);
         self.peers.iter().filter(shares_history).filter(|peer| peer.is_leader || self.me.leader.is_none())
     }
 
-    /// Whether the peer knows that this node was further than its store is.
+    /// Whether the peer's records show that this node's log was once ahead of its current store.
     fn is_behind(&self, peer: &PeerState) -> bool {
         let last_index = self.me.log.as_ref().map(|log| log.last.map_or(0, |last| last.index));
         last_index
@@ -255,13 +257,13 @@ fn check_membership(view: &ClusterView) -> Option<Action> {
     view.trusted_peers().any(is_duplicate).then_some(Action::Duplicate)
 }
 
-/// Another member was recovered into a new cluster.
+/// Handles the case that another member was recovered into a new cluster.
 fn check_successor(view: &ClusterView, decision: &mut Decision) {
     let Some(related) = view.related_node(ClusterRelation::Successor) else { return };
     let has_quorum = view.me.leader.is_some() || view.leader().is_some();
     decision.keeps_history = related.lacks_our_write && (has_quorum || related.we_ran_after_recovery);
     let joins = match has_quorum {
-        // Only the leader knows all writes. Its followers come after it, once they have no leader.
+        // Only the leader knows all writes. Its followers join afterwards, once they have no leader.
         true => view.me.leader == Some(view.me.id) && !related.lacks_our_write && related.has_write_we_lack,
         false => !decision.keeps_history && !view.peers.iter().any(|peer| peer.keeps_history),
     };
@@ -276,7 +278,7 @@ fn check_successor(view: &ClusterView, decision: &mut Decision) {
     ));
 }
 
-/// This cluster was recovered from one that is still there.
+/// Handles the case that this cluster was recovered from one that is still running.
 fn check_predecessor(view: &ClusterView, decision: &mut Decision) {
     let Some(related) = view.related_node(ClusterRelation::Predecessor) else { return };
     let is_about_to_join = !related.has_write_we_lack && related.lacks_our_write;
@@ -291,21 +293,22 @@ fn check_predecessor(view: &ClusterView, decision: &mut Decision) {
         }
     } else if related.keeps_history {
         decision.alarms.push(format!(
-            "node {} has changes from before or beside the recovery that this cluster lacks; {REJOIN_HINT}",
+            "node {} has changes from before or after the recovery that this cluster lacks; {REJOIN_HINT}",
             related.node
         ));
     }
 }
 
-/// Two members were recovered separately. Neither cluster is the better one, so their ids say which accepts changes.
+/// Handles the case that two members were recovered separately. Neither cluster takes precedence, so the one with the
+/// lower id accepts changes.
 fn check_sibling(view: &ClusterView, decision: &mut Decision) {
     let Some(related) = view.related_node(ClusterRelation::Sibling) else { return };
     decision.is_read_only |= view.me.cluster.id.0 > related.cluster.id.0;
     let node = &related.node;
-    decision.alarms.push(format!("node {node} was recovered too, into a separate cluster; {REJOIN_HINT}"));
+    decision.alarms.push(format!("node {node} was also recovered, into a separate cluster; {REJOIN_HINT}"));
 }
 
-const REJOIN_HINT: &str = "run `flotilla --addr NODE cluster rejoin` for each node of the side to give up";
+const REJOIN_HINT: &str = "run `flotilla --addr NODE cluster rejoin` for each node of the cluster to discard";
 
 fn check_store(view: &ClusterView, decision: &mut Decision) {
     let me = &view.me;
@@ -313,7 +316,7 @@ fn check_store(view: &ClusterView, decision: &mut Decision) {
         decision.alarms.push(stale_alarm(&peer.name));
     }
     if has_diverged(view) {
-        // Until it has rejoined, it must neither be elected nor count for a quorum.
+        // Until the node has rejoined, it must neither be elected nor count towards a quorum.
         decision.is_stale = true;
         decision.action = match view.leader() {
             Some(_) => Action::Rejoin(view.destination(&me.cluster, true)),
@@ -322,7 +325,7 @@ fn check_store(view: &ClusterView, decision: &mut Decision) {
         return;
     }
     decision.is_stale = match me.participation {
-        // Members of 0.2 remember what a node serves, which is ahead of its log while it catches up.
+        // Members of version 0.2 record the index that a node serves, which is ahead of its log while it catches up.
         Participation::Full => {
             view.trusted_peers().any(|peer| view.is_behind(peer) && (me.is_starting || peer.log.is_some()))
         }
@@ -348,7 +351,7 @@ fn stale_alarm(node: &str) -> String {
     )
 }
 
-/// Whether a live quorum has another state than this node.
+/// Whether this node's state differs from that of a live quorum.
 fn has_diverged(view: &ClusterView) -> bool {
     let Some(LogState { voters, .. }) = &view.me.log else { return false };
     let is_majority = |count: usize| count * 2 > voters.len();
@@ -365,8 +368,9 @@ fn has_diverged(view: &ClusterView) -> bool {
     has_leader && is_majority(voting().filter(|peer| peer.difference.is_some()).count())
 }
 
-/// A stale node may have forgotten entries that only an absent voter still has. If no voter is absent, the newest of their
-/// logs contains every committed entry that is left anywhere (Raft §5.4.1), and it is safe to elect that.
+/// Decides whether a stale node may take part in Raft again. It may have lost entries that only an unreachable voter
+/// still has. If all voters are reachable, the newest of their logs contains every surviving committed entry (Raft
+/// §5.4.1), and electing its owner is safe.
 fn resume(view: &ClusterView) -> Option<Action> {
     if view.peers.iter().any(|peer| peer.difference.is_some()) {
         return None;

@@ -1,7 +1,7 @@
-//! Keeps messages that contradict a log away from openraft.
+//! Rejects Raft messages that contradict a log before they reach openraft.
 //!
-//! openraft assumes that committed entries never differ and that no log gets shorter. Where that is false it panics in a
-//! debug build, and in a release build it appends one history to another.
+//! openraft assumes that committed entries never differ and that a log never loses acknowledged entries. If either
+//! assumption fails, it panics in a debug build, and appends one history to another in a release build.
 
 use std::{
     collections::BTreeMap,
@@ -21,7 +21,7 @@ use crate::{replica::Replica, server::error::ApiError};
 #[derive(Default)]
 pub(crate) struct AckedIndexes(Mutex<BTreeMap<NodeId, (Vote, u64)>>);
 
-/// The part of an append request that its response refers to.
+/// The fields of an AppendEntries request that are needed to interpret its response.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SentAppend {
     vote: Vote,
@@ -29,7 +29,8 @@ pub(crate) struct SentAppend {
     last: Option<LogId>,
 }
 
-/// A follower no longer has entries that it acknowledged. It finds that out by its next check, and rejoins.
+/// A follower no longer has entries that it acknowledged. The follower detects this in its next consistency check and
+/// rejoins.
 #[derive(Debug, thiserror::Error)]
 #[error("node {0} has lost log entries that it acknowledged")]
 pub(crate) struct LogReverted(NodeId);
@@ -42,7 +43,7 @@ impl SentAppend {
 }
 
 impl AckedIndexes {
-    /// Records a follower's response, and fails if that contradicts an earlier one.
+    /// Records a follower's response. Fails if the response contradicts an earlier acknowledgement.
     pub(crate) fn check(
         &self,
         follower: NodeId,
@@ -68,7 +69,7 @@ impl AckedIndexes {
 }
 
 impl Replica {
-    /// Refuses an append request unless this node may take entries from its sender.
+    /// Rejects an AppendEntries request if this node's store is stale or its history differs from the sender's.
     pub(crate) fn check_append(&self, request: &AppendEntriesRequest<TypeConfig>) -> Result<(), ApiError> {
         let entries = request.entries.iter().map(|entry| entry.log_id);
         self.check_leader(
@@ -78,7 +79,7 @@ impl Replica {
         )
     }
 
-    /// Refuses a snapshot that ends at `last` unless this node may take it from its sender.
+    /// Rejects a snapshot that ends at `last` if this node's store is stale or its history differs from the sender's.
     pub(crate) fn check_snapshot(&self, vote: &Vote, last: Option<LogId>) -> Result<(), ApiError> {
         self.check_leader(vote, last, std::iter::empty())
     }
@@ -95,7 +96,7 @@ impl Replica {
             let metrics = metrics.borrow();
             (metrics.vote, metrics.last_applied)
         };
-        // A deposed leader may have other entries than this node has applied, but never other committed ones.
+        // A deposed leader's uncommitted entries may differ from those applied here, but its committed entries never do.
         let is_current = vote.leader_id >= own_vote.leader_id;
         let mut ids = committed.into_iter().chain(log.filter(|_| is_current));
         if applied.is_some_and(|applied| ids.any(|id| !are_compatible(id, applied))) {
@@ -106,14 +107,14 @@ impl Replica {
         }
         match self.consistency.state().differences.get(&leader) {
             Some(Difference::History) => {
-                Err(ApiError::Inconsistent(format!("node {leader} has another history")))
+                Err(ApiError::Inconsistent(format!("node {leader} has a divergent log history")))
             }
             Some(Difference::Digest) | None => Ok(()),
         }
     }
 }
 
-/// Whether one log can contain both entries: terms never fall along a log, and an index has one entry (Raft §5.3).
+/// Whether one log can contain both entries: terms never decrease along a log, and each index has one entry (Raft §5.3).
 fn are_compatible(one: LogId, other: LogId) -> bool {
     one.index.cmp(&other.index) == one.cmp(&other)
 }

@@ -1,4 +1,5 @@
-//! The `Recall` call: how a member asks the others what they know of it, and how it answers.
+//! Client and server side of the `Recall` RPC, with which a member queries its peers for their state and their records
+//! about it.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -12,20 +13,20 @@ use super::decide::{
 };
 use crate::{convert, peer, replica::Replica};
 
-/// Members that do not answer within this are not waited for: the node may be the first of all that start.
+/// How long to wait for a peer's response. It is short because this node may be the first of the cluster to start.
 const TIMEOUT: Duration = Duration::from_millis(500);
-/// Most members, seeds and former members that are polled, each. All members remember the voters, and the leader
-/// remembers every member.
+/// Maximum number of members, of seeds and of former members that are polled. A subset is enough: all members record
+/// the voters' progress, and the leader records every member's.
 const POLLED_MAX: usize = 32;
-/// Most earlier clusters in whose names the former members are polled.
+/// Maximum number of predecessor cluster ids under which former members are polled.
 const PREDECESSORS_MAX: usize = 4;
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// How a poll reaches other nodes: over gRPC, or over the network of the simulation.
+/// How a poll reaches other nodes: over gRPC, or over the simulated network.
 pub(crate) trait Transport: Sync {
-    /// Addresses that may lead to a member when those in the store are out of date.
+    /// Returns the seed addresses, which may reach a member when the addresses in the store are out of date.
     fn seeds(&self) -> &[String];
-    /// `None` if the call failed.
+    /// Sends a `Recall` request. Returns `None` if the call failed.
     fn recall(
         &self,
         target: &PollTarget,
@@ -42,9 +43,10 @@ pub(crate) struct GrpcTransport<'a> {
 #[derive(Clone, Debug)]
 pub(crate) struct PollTarget {
     pub(crate) address: String,
-    /// The id that the store has for this address. The node there may have a newer one.
+    /// The node id that the store has for this address. The node at that address may have a newer id.
     node: Option<NodeId>,
-    /// The cluster in whose name the node is called: this one, or a predecessor for a member that a recovery removed.
+    /// The cluster id to send in the request: that of this cluster, or of a predecessor for a member that a recovery
+    /// removed.
     cluster: ClusterId,
 }
 
@@ -54,7 +56,8 @@ pub(crate) enum Phase {
     Running,
 }
 
-/// Whether a leader answers by its lease, or confirms its quorum with a round of heartbeats (Raft §8).
+/// Whether a leader relies on its lease when it responds, or first confirms its quorum with a round of heartbeats (Raft
+/// §8).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Leadership {
     Assumed,
@@ -75,7 +78,7 @@ impl Transport for GrpcTransport<'_> {
     }
 }
 
-/// Polls the other nodes, all at once.
+/// Polls the other nodes concurrently, and returns their state together with this node's.
 pub(crate) async fn collect_view(
     replica: &Replica,
     transport: &impl Transport,
@@ -105,7 +108,7 @@ pub(crate) async fn collect_view(
         }
     }
     let mut replies: Vec<_> = join_all(targets.into_iter().map(call)).await.into_iter().flatten().collect();
-    // An old store may not know the node that leads now.
+    // An outdated store may not know the current leader.
     let unknown_leader = replies.iter().find_map(|(target, reply)| {
         let address = reply.state.as_ref()?.leader_address.clone();
         let is_new = !address.is_empty() && reply.leader != replica.me().0 && !addresses.contains(&address);
@@ -128,7 +131,7 @@ pub(crate) async fn collect_view(
             continue;
         }
         let peer = peer_state(replica, &fleet, &target, reply);
-        // A seed may be another name of a node that has answered already, or of this one.
+        // A seed may be an alias of this node, or of a node that has already responded.
         let is_known = |id| id == replica.me() || view.peers.iter().any(|known| known.id == id);
         if peer.id == convert::ANY_NODE || !is_known(peer.id) {
             view.peers.push(peer);
@@ -137,7 +140,7 @@ pub(crate) async fn collect_view(
     view
 }
 
-/// A node that has a leader polls the voters. One without polls every address that it knows.
+/// Returns the nodes to poll: the voters if this node has a leader, and otherwise every known address.
 fn targets(replica: &Replica, fleet: &Fleet, seeds: &[String]) -> Vec<PollTarget> {
     let (has_leader, voters) = (replica.has_live_leader(), voters(replica));
     let target = |node: &NodeId, cluster: &ClusterId| PollTarget {
@@ -163,9 +166,10 @@ fn targets(replica: &Replica, fleet: &Fleet, seeds: &[String]) -> Vec<PollTarget
     targets
 }
 
-/// Describes this node. It is read after the poll, so that its log is at least as far as a peer could have seen it.
+/// Returns this node's state. It is read after the poll, so that the log is at least as recent as anything a peer has
+/// recorded.
 async fn local_node(replica: &Replica, phase: Phase) -> LocalNode {
-    // A snapshot that was just installed shows in the commit index before it shows in the log.
+    // A newly installed snapshot is reflected in the commit index before it is reflected in the log.
     let committed = replica.raft.with_raft_state(|state| state.committed).await.ok().flatten();
     let (fleet, leader) = (replica.fleet(), replica.leader_status().leader);
     let log = replica.log().map(|log| LogState { last: log.last.max(committed), ..log });
@@ -188,11 +192,11 @@ async fn local_node(replica: &Replica, phase: Phase) -> LocalNode {
     }
 }
 
-/// `fleet` is the one whose history the request described.
+/// Converts the response of a member of this cluster. `fleet` is the state whose history was sent in the request.
 fn peer_state(replica: &Replica, fleet: &Fleet, target: &PollTarget, reply: v1::RecallReply) -> PeerState {
     let leader = (reply.leader != 0).then_some(NodeId(reply.leader));
     let membership = if reply.dismissed { MembershipStatus::Removed } else { MembershipStatus::Current };
-    // This is all that members of 0.2 report. One that has a leader stands for it.
+    // Members of version 0.2 report only these fields. If such a member has a leader, it is treated as the leader.
     let basics = PeerState {
         id: target.node.unwrap_or(convert::ANY_NODE),
         name: target.node.map_or_else(|| target.address.clone(), |node| fleet.node_name(node)),
@@ -230,7 +234,8 @@ fn peer_state(replica: &Replica, fleet: &Fleet, target: &PollTarget, reply: v1::
     }
 }
 
-/// `None` for a former member that has joined this cluster meanwhile.
+/// Converts the response of a node of a related cluster. Returns `None` for a former member that has since joined this
+/// cluster.
 fn related_node(
     replica: &Replica,
     fleet: &Fleet,
@@ -240,7 +245,7 @@ fn related_node(
     let own = &replica.identity;
     let (relation, cluster) = match reply.successor {
         Some(successor) if successor.cluster_id == own.cluster.0 => return None,
-        // The node also answers the call in the name of its own cluster.
+        // The node is also polled under the id of its own cluster, so skip this response.
         Some(successor) if fleet.cluster.formerly.iter().any(|id| id.0 == successor.cluster_id) => {
             return None;
         }
@@ -280,7 +285,8 @@ fn related_node(
 }
 
 impl Replica {
-    /// Answers a node of this cluster, or of one that this was recovered from. `None` for any other.
+    /// Handles a `Recall` request from a node of this cluster or of one that it was recovered from. Returns `None` for
+    /// any other cluster.
     pub(crate) async fn handle_recall(&self, request: v1::RecallRequest) -> Option<v1::RecallReply> {
         let envelope = request.envelope?;
         let (from, cluster) = (NodeId(envelope.from), ClusterId(envelope.cluster_id));
@@ -345,7 +351,7 @@ impl Replica {
         }
     }
 
-    /// Records whether the history and the digest of `node` agree with this node's, as far as that can be told.
+    /// Compares the history and state digest of `node` with this node's, where they are comparable, and records the result.
     fn compare(&self, node: NodeId, fleet: &Fleet, theirs: &v1::History) {
         if theirs.version != VERSION || self.store_error.is_some() || fleet.member(node).is_err() {
             return;
@@ -363,7 +369,8 @@ impl Replica {
         }
     }
 
-    /// `None` without a store: what is served then has no events.
+    /// Summarizes this node's history for a peer. Returns `None` without a store, because the last known good state
+    /// that is served then has no events.
     fn history(&self, fleet: &Fleet) -> Option<v1::History> {
         let to_pb = |id: EventId| v1::EventId { index: id.index, time_ms: id.time.0 };
         self.store_error.is_none().then(|| v1::History {

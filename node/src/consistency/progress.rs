@@ -1,8 +1,8 @@
-//! How far the log of each voter has been, as the other members remember it.
+//! The high-water mark of each voter's log, as recorded by the other members.
 //!
-//! A store that was restored from a snapshot is sound in itself, so only its peers can tell that it is old. They record
-//! the highest committed index that it has acknowledged: no rule of Raft ever shortens a log below that. The record is on
-//! disk, because the peers may be restarted or restored at the same time.
+//! A store restored from a disk snapshot is internally consistent, so only its peers can detect that it is stale. They
+//! record the highest committed index that it has acknowledged; Raft never truncates a log below that. The marks are
+//! persisted, because the peers may be restarted or restored at the same time.
 
 use std::{
     collections::BTreeMap,
@@ -21,7 +21,7 @@ use tracing::{debug, warn};
 use crate::{data_dir, replica::Replica};
 
 const FILE: &str = "progress.json";
-/// Shortest pause between two writes of the file.
+/// Minimum interval between two writes of the progress file.
 const WRITE_INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// The pause after a write is at least this many times as long as the write took.
 const WRITE_PAUSE_FACTOR: u32 = 10;
@@ -31,7 +31,7 @@ pub(crate) struct Progress(watch::Sender<BTreeMap<NodeId, u64>>);
 
 #[derive(Serialize, Deserialize)]
 struct ProgressFile {
-    /// The cluster and node id of the writer. What an earlier id remembered may belong to another history.
+    /// The cluster id and node id of the writer. Marks recorded under an earlier id may belong to a different history.
     owner: (String, NodeId),
     indexes: BTreeMap<NodeId, u64>,
 }
@@ -54,7 +54,7 @@ impl Progress {
         self.0.borrow().iter().map(|(node, index)| v1::Reached { node: node.0, applied: *index }).collect()
     }
 
-    /// 0 if nothing is known.
+    /// Returns the high-water mark of `node`, or 0 if it is unknown.
     fn get(&self, node: NodeId) -> u64 {
         self.0.borrow().get(&node).copied().unwrap_or(0)
     }
@@ -70,7 +70,7 @@ impl Replica {
         committed.max(self.progress.get(node))
     }
 
-    /// What a leader knows of the voters, for all members to remember.
+    /// Records and returns the voters' high-water marks, which the leader distributes to all members.
     pub(crate) fn share_progress(&self) -> Vec<v1::Reached> {
         let membership = self.raft.metrics().borrow().membership_config.clone();
         let entry_for = |node: NodeId| v1::Reached { node: node.0, applied: self.progress_of(node) };
@@ -80,7 +80,7 @@ impl Replica {
     }
 }
 
-/// Reads what this node remembered before its restart. A damaged file is ignored: the peers remember as well.
+/// Loads the high-water marks persisted before a restart. A corrupt file is ignored, because the peers hold the marks too.
 pub(crate) fn load(replica: &Replica, data_dir: &Path) {
     let Ok(text) = std::fs::read(data_dir.join(FILE)) else { return };
     match serde_json::from_slice::<ProgressFile>(&text) {
@@ -90,7 +90,7 @@ pub(crate) fn load(replica: &Replica, data_dir: &Path) {
     }
 }
 
-/// Keeps the file up to date.
+/// Writes the high-water marks to disk whenever they change.
 pub(crate) async fn persist(replica: Arc<Replica>, data_dir: PathBuf) -> anyhow::Result<()> {
     let mut progress = replica.progress.0.subscribe();
     loop {

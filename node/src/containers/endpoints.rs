@@ -1,4 +1,4 @@
-//! What a target asks for, and which endpoint a container is. PURE.
+//! Parses `docker:` target queries and maps containers to endpoints. PURE.
 
 use std::{
     collections::BTreeMap,
@@ -8,10 +8,10 @@ use std::{
 use serde::Deserialize;
 use serde_json::Value;
 
-/// Label by which a container says where it listens, if its image does not or names several ports.
+/// Label that sets a container's port, for images that expose no port or several.
 const PORT_LABEL: &str = "flotilla.port";
 
-/// Labels, as `key` or `key=value`, that a container must have, and the port if the target names it.
+/// A parsed `docker:` target: the labels that a container must have (`key` or `key=value`), and an optional port.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Query {
     labels: Vec<String>,
@@ -24,18 +24,18 @@ impl Query {
         let (labels, port) = with_port.map_or((text, None), |(labels, port)| (labels, Some(port)));
         let labels: Vec<String> = labels.split(',').map(|label| label.trim().to_owned()).collect();
         if labels.iter().any(|label| label.is_empty() || label.starts_with('=')) {
-            return Err(format!("`{text}` names no label: write `docker:app=web`"));
+            return Err(format!("`{text}` has an empty label: expected a target such as `docker:app=web`"));
         }
         Ok(Self { labels, port })
     }
 
-    /// The labels as the engine takes them, in JSON.
+    /// Returns the labels as a Docker API `filters` value.
     pub(super) fn filter(&self) -> Value {
         serde_json::json!({ "label": self.labels })
     }
 }
 
-/// A container, as far as it matters here.
+/// The fields of the Docker API's container inspect response that discovery uses.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct ContainerDetails {
@@ -107,13 +107,14 @@ struct PortBinding {
     host_port: String,
 }
 
-/// Returns the endpoint of a container; `None`: it is not to be asked now. The error says what is missing.
+/// Returns the endpoint of a container, or `None` if it is stopped, paused, starting or unhealthy. Fails if its port or
+/// address cannot be determined.
 pub(super) fn endpoint(
     container: &ContainerDetails,
     port: Option<u16>,
 ) -> Result<Option<SocketAddr>, String> {
     let ContainerDetails { name, state, config, host_config, network_settings } = container;
-    // Without a health check of its own, it is well while it runs.
+    // A running container without a health check counts as healthy.
     let is_unhealthy =
         state.health.as_ref().is_some_and(|health| matches!(&*health.status, "starting" | "unhealthy"));
     if !state.running || state.paused || is_unhealthy {
@@ -122,7 +123,8 @@ pub(super) fn endpoint(
     let name = name.trim_start_matches('/');
     let port = port.or_else(|| labeled_port(config)).or_else(|| single_exposed_port(config)).ok_or_else(|| {
         format!(
-            "container {name} does not say its port: write it behind the labels, or as its label `{PORT_LABEL}`"
+            "failed to determine the port of container {name}: append `:PORT` to the target, or set the container \
+             label `{PORT_LABEL}`"
         )
     })?;
     if host_config.network_mode == "host" {
@@ -142,14 +144,14 @@ fn labeled_port(config: &Config) -> Option<u16> {
     config.labels.as_ref()?.get(PORT_LABEL)?.parse().ok()
 }
 
-/// The port that the image exposes, if there is one alone.
+/// Returns the container's exposed TCP port, if there is exactly one.
 fn single_exposed_port(config: &Config) -> Option<u16> {
     let ports = config.exposed_ports.as_ref()?;
     let mut tcp = ports.keys().filter_map(|port| port.strip_suffix("/tcp")?.parse().ok());
     tcp.next().filter(|_| tcp.next().is_none())
 }
 
-/// Where the machine passes connections on to the container, whose own address only the engine knows.
+/// Returns the host address on which `port` is published, for a container that has no IP address reachable from the host.
 fn published_address(settings: &NetworkSettings, port: u16) -> Option<SocketAddr> {
     let bindings = settings.ports.as_ref()?.get(&format!("{port}/tcp"))?.as_ref()?;
     bindings.iter().find_map(|binding| {
@@ -173,7 +175,7 @@ mod tests {
         assert_eq!(Query::parse("app=web, tier:3000"), query(&["app=web", "tier"], Some(3000)));
         assert_eq!(Query::parse("image=a:b"), query(&["image=a:b"], None));
         for invalid in ["", ",app", "=web", ":3000"] {
-            assert!(Query::parse(invalid).unwrap_err().contains("names no label"), "{invalid}");
+            assert!(Query::parse(invalid).unwrap_err().contains("has an empty label"), "{invalid}");
         }
     }
 
@@ -202,7 +204,7 @@ mod tests {
         check(
             &|details| details["Config"]["ExposedPorts"]["443/tcp"] = json!({}),
             None,
-            "web-1 does not say its port",
+            "failed to determine the port of container web-1",
         );
         for (status, expected) in
             [("healthy", "10."), ("none", "10."), ("starting", "none"), ("unhealthy", "none")]
@@ -212,7 +214,7 @@ mod tests {
         check(&|details| details["State"]["Paused"] = true.into(), None, "none");
         check(&|details| details["State"]["Running"] = false.into(), None, "none");
         check(&|details| details["HostConfig"]["NetworkMode"] = "host".into(), None, "127.0.0.1:3000");
-        // Podman without root: the machine cannot reach the container itself.
+        // Rootless Podman: the host cannot reach the container's own address.
         let rootless = |details: &mut Value| {
             let published =
                 json!({ "3000/tcp": [{ "HostIp": "0.0.0.0", "HostPort": "49153" }], "53/udp": null });

@@ -1,4 +1,4 @@
-//! Asks a container engine, by the API of Docker over its socket file.
+//! A minimal client for the Docker Engine API over a Unix socket.
 
 use std::{future::Future, path::PathBuf, pin::Pin, time::Duration};
 
@@ -16,9 +16,9 @@ use tokio::{net::UnixStream, time::timeout};
 
 use super::endpoints::ContainerDetails;
 
-/// How long the engine may take for an answer.
+/// Timeout for a response from the engine.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Largest answer that is read, in bytes. A container is described in some KiB.
+/// Maximum size of a response body, in bytes. The details of one container are a few KiB.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 pub(super) struct Engine {
@@ -31,7 +31,7 @@ struct ContainerSummary {
     id: String,
 }
 
-/// A response whose body may still come, and the connection that must be polled for that.
+/// A response whose body has not been read yet, with the connection that must be polled to receive it.
 struct StreamingResponse {
     response: Response<Incoming>,
     connection: Pin<Box<dyn Future<Output = ()> + Send>>,
@@ -43,19 +43,19 @@ impl Engine {
         Self { socket }
     }
 
-    /// Returns the ids of the running containers that the filter takes.
+    /// Returns the ids of the running containers that match the filter.
     pub(super) async fn list(&self, filter: &Value) -> Result<Vec<String>, String> {
         let path = format!("/containers/json?filters={}", percent_encode(filter));
         let listed: Option<Vec<ContainerSummary>> = self.get(&path).await?;
         Ok(listed.into_iter().flatten().map(|container| container.id).collect())
     }
 
-    /// Describes a container; `None`: there is no such container any more.
+    /// Returns the details of a container, or `None` if it no longer exists.
     pub(super) async fn inspect(&self, id: &str) -> Result<Option<ContainerDetails>, String> {
         self.get(&format!("/containers/{id}/json")).await
     }
 
-    /// Opens a stream of what happens to the containers that the filter takes.
+    /// Opens the event stream for the containers that match the filter.
     pub(super) async fn events(&self, filter: &Value) -> Result<EventStream, String> {
         let mut filter = filter.clone();
         filter["type"] = json!(["container"]);
@@ -63,7 +63,7 @@ impl Engine {
         let streaming =
             timeout(RESPONSE_TIMEOUT, self.send_get(&path)).await.map_err(|_| self.timeout_error())??;
         if streaming.response.status() != 200 {
-            return Err(format!("{} answers {}", self.socket.display(), streaming.response.status()));
+            return Err(format!("{} returned {}", self.socket.display(), streaming.response.status()));
         }
         Ok(EventStream(streaming))
     }
@@ -74,7 +74,7 @@ impl Engine {
             let status = response.status();
             let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect();
             let mut body = std::pin::pin!(body);
-            // The connection moves only while it is polled, and may end before its last bytes are read.
+            // The connection makes progress only while it is polled, and may finish before the body has been read.
             let body = tokio::select! {
                 body = &mut body => body,
                 () = connection => body.await,
@@ -84,7 +84,7 @@ impl Engine {
                 200 => serde_json::from_slice(&body).map(Some).map_err(|error| self.request_error(&error)),
                 404 => Ok(None),
                 _ => Err(format!(
-                    "{} answers {status}: {}",
+                    "{} returned {status}: {}",
                     self.socket.display(),
                     String::from_utf8_lossy(&body)
                 )),
@@ -98,32 +98,32 @@ impl Engine {
         let (mut sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(|error| self.request_error(&error))?;
         let mut connection: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(async {
-            // Whoever reads learns how it ended.
+            // Connection errors surface through the response or its body.
             let _ended = connection.await;
         });
         let request = Request::get(path).header("Host", "docker").body(Empty::new());
         let response = sender.send_request(request.map_err(|error| self.request_error(&error))?);
         let response = tokio::select! {
             response = response => response.map_err(|error| self.request_error(&error))?,
-            () = &mut connection => return Err(format!("{} closes the connection", self.socket.display())),
+            () = &mut connection => return Err(format!("{} closed the connection", self.socket.display())),
         };
         Ok(StreamingResponse { response, connection, _sender: sender })
     }
 
     fn request_error(&self, error: &dyn std::fmt::Display) -> String {
-        format!("ask the container engine at {}: {error}", self.socket.display())
+        format!("failed to query the container engine at {}: {error}", self.socket.display())
     }
 
     fn timeout_error(&self) -> String {
-        format!("the container engine at {} does not answer", self.socket.display())
+        format!("request to the container engine at {} timed out", self.socket.display())
     }
 }
 
-/// What happens to containers.
+/// The engine's stream of container events.
 pub(super) struct EventStream(StreamingResponse);
 
 impl EventStream {
-    /// Waits until something has happened. Returns false if nothing more will be told.
+    /// Waits for the next relevant event. Returns false if the stream has ended.
     pub(super) async fn wait_for_event(&mut self) -> bool {
         let StreamingResponse { response, connection, .. } = &mut self.0;
         loop {
@@ -132,7 +132,7 @@ impl EventStream {
                 () = &mut *connection => return false,
             };
             let Some(Ok(frame)) = next_frame else { return false };
-            // Checks of health run commands in the container again and again, which is nothing new by itself.
+            // Ignore `exec_*` events: health checks generate them constantly, and they do not change a container's state.
             let is_relevant = |text: &Bytes| {
                 String::from_utf8_lossy(text)
                     .lines()
@@ -145,7 +145,7 @@ impl EventStream {
     }
 }
 
-/// A value as JSON in a query (RFC 3986 §2.1).
+/// Serializes a value as JSON and percent-encodes it for a query string (RFC 3986 §2.1).
 fn percent_encode(value: &Value) -> String {
     let byte = |byte: u8| match byte.is_ascii_alphanumeric() {
         true => char::from(byte).to_string(),

@@ -1,4 +1,4 @@
-//! Apps, their generations and their ports, as people see them.
+//! Converts apps, their generations and their ports to API messages.
 
 use flotilla_api::v1;
 use flotilla_raft_store::{
@@ -40,8 +40,8 @@ pub(super) fn app_outcome_to_pb(outcome: Outcome) -> v1::app_changed::Outcome {
     }
 }
 
-/// An app with its state. `observed` is what the nodes report; `None` on a node that does not lead, to which nobody
-/// reports.
+/// Converts an app with its status. `observed` holds the node reports; it is `None` on a node that is not the leader,
+/// because only the leader receives them.
 pub(crate) fn app_to_pb(fleet: &Fleet, name: &AppName, observed: Option<&ObservedState>) -> Option<v1::App> {
     let app = fleet.apps.get(name)?;
     let status = app_status::evaluate(fleet, observed, name, app);
@@ -107,7 +107,7 @@ pub(super) fn app_state(fleet: &Fleet, name: &AppName, app: &App, status: &AppSt
     }
 }
 
-/// The number of replicas that a user set, as it is sent: 0 means on all nodes; `None` if no user set one.
+/// Returns the replica count set by a user, in the API's encoding (0 = all nodes), or `None` if no user set one.
 pub(super) fn scaled_to(app: &App) -> Option<u32> {
     let manual = app.scale.filter(|scale| scale.by == ScaledBy::User);
     manual.map(|scale| match scale.replicas {
@@ -180,7 +180,7 @@ pub(super) fn node_generation_to_pb(
     }
 }
 
-/// Whether the node has exactly the spec of the generation ready, or serves it.
+/// Whether the node reports the generation as ready or serving, with the expected spec digest.
 pub(super) fn digest_matches(
     fleet: &Fleet,
     key: &(AppName, GenerationId),

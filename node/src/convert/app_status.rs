@@ -1,6 +1,7 @@
-//! Finds how apps do on their nodes, from what the nodes themselves report. PURE.
+//! Computes the status of apps from the reports of their nodes. PURE.
 //!
-//! What a node was asked to do is no answer: it may be down, have refused the generation, or have no target for it.
+//! An assignment alone does not show that an app is serving: the node may be down, may have rejected the generation, or
+//! may have no available target.
 
 use std::{ops::RangeInclusive, sync::Arc, time::Duration};
 
@@ -12,34 +13,35 @@ use crate::rollout::{
     placement,
 };
 
-/// Most nodes of an app whose troubles are told; the others are counted.
+/// Maximum number of nodes whose problems are listed for one app; the rest are only counted.
 const NODES_LISTED_MAX: usize = 3;
-/// Most apps whose troubles a summary tells; the others are counted.
+/// Maximum number of apps whose problems are listed in the fleet summary; the rest are only counted.
 const APPS_LISTED_MAX: usize = 10;
 
-/// How an app does on all of its nodes.
+/// The status of an app across all of its nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct AppStatus {
-    /// Number of nodes on which clients are answered.
+    /// Number of nodes that are serving the app's traffic.
     pub(super) serving: usize,
-    /// Number of nodes that have any generation of the app, even one on its way out.
+    /// Number of nodes that have any generation of the app, including one that is being removed.
     pub(super) placed: usize,
-    /// Whether fewer nodes serve than should.
+    /// Whether fewer nodes are serving the app than required.
     pub(super) is_degraded: bool,
     pub(super) problems: Vec<String>,
 }
 
-/// How an app does on one node that is asked to serve it.
+/// The status of an app on one node that is assigned to serve it.
 enum NodeStatus {
     Serving,
-    /// The node serves the app, but something about it is not as it should be.
+    /// The node serves the app, but has the given problem.
     Degraded(String),
     Failing(String),
-    /// This leader is new, and the node may not have found it yet.
+    /// There is no report yet, for example because the leader is new.
     Unknown,
 }
 
-/// How an app does. `observed` is `None` on a node to which nobody reports; then what is asked counts as done.
+/// Computes the status of an app. `observed` is `None` on a node that is not the leader; every assigned node then
+/// counts as serving.
 pub(super) fn evaluate(
     fleet: &Fleet,
     observed: Option<&ObservedState>,
@@ -76,7 +78,7 @@ pub(super) fn evaluate(
         };
         problems.push(format!("{}: {problem}", fleet.node_name(node)));
     }
-    // Where the number of nodes is fixed, one that is down for good has been replaced.
+    // With a fixed replica count, a lost node has been replaced, so its problem does not degrade the app.
     let is_enough = match fleet.replicas(fleet.current_spec(app)) {
         Replicas::Count(count) => status.serving >= usize::try_from(count).unwrap_or(usize::MAX),
         Replicas::All => false,
@@ -86,7 +88,7 @@ pub(super) fn evaluate(
     status
 }
 
-/// Number of nodes that may have the app.
+/// Returns the number of nodes on which the app may be placed.
 pub(super) fn count_eligible_nodes(fleet: &Fleet, name: &AppName, app: &App) -> usize {
     let is_eligible = |(node, member): &(&NodeId, &Arc<Member>)| {
         let is_assigned = fleet.assignments_of(**node, name).next().is_some();
@@ -95,15 +97,18 @@ pub(super) fn count_eligible_nodes(fleet: &Fleet, name: &AppName, app: &App) -> 
     fleet.members.iter().filter(is_eligible).count()
 }
 
-/// The troubles of all apps, for the summary of a fleet.
+/// Lists the disk problems of nodes and the problems of degraded apps, for the fleet summary.
 pub(super) fn fleet_problems(fleet: &Fleet, observed: &ObservedState) -> Vec<String> {
     let active = fleet.apps.iter().filter(|(_, app)| !app.deleted && app.serving.is_some());
     let degraded = active.filter_map(|(name, app)| {
         let status = evaluate(fleet, Some(observed), name, app);
         status.is_degraded.then(|| {
             let AppStatus { serving, placed, problems, .. } = status;
-            let reason =
-                if problems.is_empty() { "no node may have it".to_owned() } else { problems.join("; ") };
+            let reason = if problems.is_empty() {
+                "no node is eligible for it".to_owned()
+            } else {
+                problems.join("; ")
+            };
             format!("app {name}: {serving} of {placed} nodes serve it: {reason}")
         })
     });
@@ -127,7 +132,7 @@ fn node_status(
             Some(ObservedNode { age, .. }) => {
                 NodeStatus::Failing(format!("it has not reported for {}", seconds(*age)))
             }
-            None => NodeStatus::Failing("it does not report".to_owned()),
+            None => NodeStatus::Failing("it has not reported".to_owned()),
         };
     };
     let reported = report.generations.range(generation_range(name)).map(|(_, reported)| reported.as_ref());
@@ -140,16 +145,15 @@ fn node_status(
             && !has_no_target(reported)
             && reported.liveness_failure().is_none()
     };
-    // Clients should get the newest generation that the node is asked for; an older one may go on where that cannot
-    // run.
+    // Clients should reach the newest assigned generation, but an older one may keep serving if the newest cannot run.
     let newest = assigned.last().and_then(|newest| report.generations.get(&(name.clone(), *newest)));
     let Some(newest) = newest else {
         let serves = reported.into_iter().any(is_serving);
         return match report.disk.is_unwritable {
             true if serves => {
-                NodeStatus::Degraded("an older version, because its disk takes no changes".to_owned())
+                NodeStatus::Degraded("it serves an older version because its disk is not writable".to_owned())
             }
-            true => NodeStatus::Failing("its disk takes no changes".to_owned()),
+            true => NodeStatus::Failing("its disk is not writable".to_owned()),
             false => NodeStatus::Unknown,
         };
     };
@@ -158,19 +162,19 @@ fn node_status(
         Readiness::Serving
             if newest.targets.iter().any(|target| target.available > 0) && has_no_target(newest) =>
         {
-            "all targets that it reaches are drained".to_owned()
+            "all of its reachable targets are drained".to_owned()
         }
         Readiness::Serving if has_no_target(newest) => "none of its targets is available".to_owned(),
-        // The share of this generation has changed to nothing or everything, and the report about it is on its way.
+        // The generation's traffic share has just changed to 0 or 100 %, and the updated report has not arrived yet.
         Readiness::Serving | Readiness::Ready => String::new(),
         Readiness::Preparing | Readiness::Draining | Readiness::Removed | Readiness::Rejected => {
-            "it does not serve yet".to_owned()
+            "it is not serving yet".to_owned()
         }
     };
     match reported.into_iter().any(is_serving) {
         true if reason.is_empty() => NodeStatus::Serving,
         true => NodeStatus::Degraded(reason),
-        false if reason.is_empty() => NodeStatus::Failing("it does not serve yet".to_owned()),
+        false if reason.is_empty() => NodeStatus::Failing("it is not serving yet".to_owned()),
         false => NodeStatus::Failing(reason),
     }
 }
@@ -208,7 +212,7 @@ mod tests {
     /// The id of a member is the index of the entry that added it.
     const NODES: [NodeId; 2] = [NodeId(1), NodeId(2)];
 
-    /// Both nodes are asked to serve `web`.
+    /// A fleet in which both nodes are assigned to serve `web`.
     fn fleet() -> Fleet {
         let mut log = TestLog::new();
         log.apply(Change::AddMember { member: member("n2") }).unwrap();
@@ -271,7 +275,7 @@ mod tests {
             "1 of 2 targets are healthy",
         );
         check((healthy(), silent), settled, 1, "it has not reported for 5 s");
-        // A new leader has not heard from all nodes yet.
+        // A new leader has not received reports from all nodes yet.
         check((healthy(), silent), now, 2, "");
         assert_eq!(evaluate(&fleet, None, &web, &fleet.apps[&web]).serving, 2);
         assert_eq!(count_eligible_nodes(&fleet, &web, &fleet.apps[&web]), 2);

@@ -1,4 +1,4 @@
-//! Converts load balancers, and the services that they send clients to, from and to the API's messages.
+//! Converts load balancers and their backend services from and to API messages.
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
@@ -44,7 +44,7 @@ pub(crate) fn balancer_to_pb(fleet: &Fleet, name: &str, balancer: &Balancer) -> 
     }
 }
 
-/// Reads the settings of a balancer. The message names nodes, whose ids come from `fleet`.
+/// Parses the settings of a load balancer. The message refers to nodes by name; their ids are looked up in `fleet`.
 pub(crate) fn balancer(
     fleet: &Fleet,
     balancer: v1::Balancer,
@@ -170,13 +170,13 @@ fn service(service: v1::Service) -> Result<Service, MalformedMessage> {
         "tcp" => Protocol::Tcp,
         "http" => Protocol::Http,
         "udp" => Protocol::Udp,
-        other => return Err(MalformedMessage(format!("protocol {other}"))),
+        other => return Err(MalformedMessage(format!("unknown protocol {other}"))),
     };
     let proxy_protocol = match service.proxy_protocol.as_str() {
         "" => ProxyMode::Off,
         "accept" => ProxyMode::Accept,
         "require" => ProxyMode::Require,
-        other => return Err(MalformedMessage(format!("proxy_protocol {other}"))),
+        other => return Err(MalformedMessage(format!("unknown proxy_protocol {other}"))),
     };
     Ok(Service {
         endpoints: endpoints.collect::<Result<_, MalformedMessage>>()?,
@@ -211,7 +211,7 @@ fn server(server: v1::BalancerServer) -> Result<Server, MalformedMessage> {
         desired: [EndpointState::Ready, EndpointState::Drain, EndpointState::Down, EndpointState::Unknown]
             .into_iter()
             .find(|state| state_to_text(*state) == server.wanted)
-            .ok_or_else(|| MalformedMessage(format!("state {}", server.wanted)))?,
+            .ok_or_else(|| MalformedMessage(format!("unknown state {}", server.wanted)))?,
         observed: [
             ObservedState::Ready,
             ObservedState::Drain,
@@ -222,7 +222,7 @@ fn server(server: v1::BalancerServer) -> Result<Server, MalformedMessage> {
         ]
         .into_iter()
         .find(|observed| observed_state_to_text(*observed) == server.seen)
-        .ok_or_else(|| MalformedMessage(format!("state {}", server.seen)))?,
+        .ok_or_else(|| MalformedMessage(format!("unknown state {}", server.seen)))?,
     })
 }
 
@@ -252,7 +252,9 @@ fn state(number: i32) -> Result<EndpointState, MalformedMessage> {
         Ok(v1::service::State::Drain) => Ok(EndpointState::Drain),
         Ok(v1::service::State::Down) => Ok(EndpointState::Down),
         Ok(v1::service::State::Unknown) => Ok(EndpointState::Unknown),
-        Ok(v1::service::State::Unspecified) | Err(_) => Err(MalformedMessage(format!("state {number}"))),
+        Ok(v1::service::State::Unspecified) | Err(_) => {
+            Err(MalformedMessage(format!("unknown state {number}")))
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! What a node says about its traffic, for the API. PURE.
+//! Converts a node's diagnostic findings and traffic statistics to API messages. PURE.
 
 use std::{collections::BTreeMap, sync::Arc};
 

@@ -4,13 +4,13 @@ use flotilla_api::v1;
 use flotilla_raft_store::{EVENTS_MAX, Event, Fleet, Timestamp};
 use flotilla_spec::AppName;
 
-/// Selects the events that a caller wants.
+/// Filter for a list of events.
 pub(crate) struct EventQuery {
     /// App that the events are about; `None` means all events.
     pub(crate) app: Option<AppName>,
-    /// Log index after which the events happened; 0 means from the beginning.
+    /// Selects only events after this log index; 0 means from the beginning.
     pub(crate) after: u64,
-    /// Time of day from which on the events happened.
+    /// Selects only events at or after this wall-clock time.
     pub(crate) since: Timestamp,
 }
 

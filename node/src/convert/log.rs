@@ -1,4 +1,4 @@
-//! Converts records of access logs for the API. PURE.
+//! Converts access log records to API messages. PURE.
 
 use flotilla_api::v1::{Event, LogRecord, log_record};
 use flotilla_proxy::log::{Kind, Record};

@@ -1,11 +1,11 @@
-//! Members, as nodes tell each other of themselves.
+//! Converts member records from and to the messages that nodes exchange.
 
 use flotilla_api::v1;
 use flotilla_raft_store::{Availability, Member, NodeId};
 
 use super::{MalformedMessage, required};
 
-/// Receiver of a message for whichever node answers at an address.
+/// Recipient id of a message that is meant for whichever node listens at an address.
 pub(crate) const ANY_NODE: NodeId = NodeId(0);
 
 pub(crate) fn member_to_pb(member: &Member) -> v1::MemberSpec {

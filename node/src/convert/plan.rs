@@ -1,4 +1,4 @@
-//! What a change of apps would do.
+//! Converts the plan (dry run) of an app change to API messages.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -60,7 +60,7 @@ pub(super) fn app_plan_to_pb(before: &Fleet, after: &Fleet, changed: &AppChanged
     }
 }
 
-/// The fields in which two documents differ, named as in the spec file.
+/// Appends the fields in which two JSON specs differ to `changes`, with their paths as in the spec file.
 pub(super) fn field_changes(
     path: &str,
     before: &serde_json::Value,

@@ -1,4 +1,4 @@
-//! Converts openraft's messages from and to those of the API.
+//! Converts between openraft's messages and the API's protobuf messages.
 
 use flotilla_api::v1::{self, append_entries_reply as reply};
 use flotilla_raft_store::{NodeId, codec::raft::decode_entry, types::TypeConfig};

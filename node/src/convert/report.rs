@@ -1,4 +1,4 @@
-//! What a node reports of itself to its leader.
+//! Converts the reports that nodes send to the leader from and to protobuf.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -99,7 +99,7 @@ pub(crate) fn report(report: v1::NodeReport) -> Result<Report, MalformedMessage>
     let generations = report.generations.into_iter().map(|report| {
         let app = AppName::parse(&report.app).map_err(|err| MalformedMessage(err.to_string()))?;
         let digest =
-            report.digest.try_into().map_err(|_| MalformedMessage("a digest has 32 bytes".to_owned()))?;
+            report.digest.try_into().map_err(|_| MalformedMessage("digest is not 32 bytes".to_owned()))?;
         let targets = report.targets.into_iter().map(target).collect::<Result<_, _>>()?;
         let probes = report.probes.into_iter().map(probe).collect::<Result<_, _>>()?;
         let readiness = readiness(report.readiness)?;
@@ -186,13 +186,15 @@ pub(super) fn generation_stats_to_pb(
     }
 }
 
-/// Reads a generation's totals. A member of an older version sends neither refused connections nor the load before.
+/// Parses a generation's counters and baseline. Older versions send neither the rejected connections nor the baseline.
 pub(super) fn generation_stats(
     counters: v1::GenerationTally,
 ) -> Result<((AppName, GenerationId), GenerationStats, Baseline), MalformedMessage> {
     let app = AppName::parse(&counters.app).map_err(|err| MalformedMessage(err.to_string()))?;
-    let latency =
-        counters.latency.try_into().map_err(|_| MalformedMessage("other latency buckets".to_owned()))?;
+    let latency = counters
+        .latency
+        .try_into()
+        .map_err(|_| MalformedMessage("wrong number of latency buckets".to_owned()))?;
     let v1::GenerationTally { requests, errors, unreached, resets, rejected, .. } = counters;
     let stats = GenerationStats { requests, errors, unreached, resets, rejected, latency };
     let baseline = Baseline {

@@ -1,4 +1,4 @@
-//! Rollouts, as people see and steer them.
+//! Converts rollouts to API messages, and parses rollout actions.
 
 use flotilla_api::v1;
 use flotilla_raft_store::{Fleet, GenerationId, NodeId, Rollout, RolloutAction, RolloutState, Step};
@@ -10,7 +10,7 @@ use crate::{
     rollout::{pace, plan::WaitStatus},
 };
 
-/// `waiting` is that of a plan, so it is in the order of the apps.
+/// Converts the rollout of a generation. `waiting` must be sorted by app, as it is in a plan.
 pub(crate) fn rollout_to_pb(
     fleet: &Fleet,
     app: &AppName,
@@ -27,7 +27,7 @@ pub(crate) fn rollout_to_pb(
     let version = |generation: GenerationId| entry(generation).map(|entry| entry.version);
     let began = entry(generation).map_or_else(|| fleet.wall_time(rollout.started), |entry| entry.time);
     let progressed = rollout.progressed.0.saturating_sub(rollout.started.0);
-    // A paused rollout counts too, because nothing more happens by itself.
+    // A paused rollout counts as finished, because it makes no progress without user action.
     let finished = rollout.state.is_finished() || rollout.state == RolloutState::Paused;
     Some(v1::Rollout {
         app: app.to_string(),
@@ -80,7 +80,7 @@ pub(super) fn steps_to_pb(
     steps.collect()
 }
 
-/// Share of the app's clients that the generation is asked to take on the node, in percent.
+/// Returns the share of the app's traffic assigned to the generation on the node, in percent.
 pub(super) fn percent_of(fleet: &Fleet, node: NodeId, (app, generation): &(AppName, GenerationId)) -> u8 {
     fleet.traffic(node, app).map_or(0, |traffic| traffic.share_of(*generation))
 }
@@ -119,7 +119,9 @@ pub(crate) fn rollout_action(action: i32) -> Result<RolloutAction, MalformedMess
         Ok(Word::Promote) => Ok(RolloutAction::Promote { full: false }),
         Ok(Word::PromoteInFull) => Ok(RolloutAction::Promote { full: true }),
         Ok(Word::Abort) => Ok(RolloutAction::Abort),
-        Ok(Word::Unspecified) | Err(_) => Err(MalformedMessage("no word to a rollout".to_owned())),
+        Ok(Word::Unspecified) | Err(_) => {
+            Err(MalformedMessage("missing or unknown rollout action".to_owned()))
+        }
     }
 }
 

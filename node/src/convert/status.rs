@@ -1,4 +1,4 @@
-//! The cluster and its nodes, as people see them.
+//! Converts the status of the cluster and its nodes to API messages.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -67,8 +67,8 @@ pub(crate) fn nodes_to_pb(replica: &Replica) -> Vec<v1::Node> {
     present.map(node).collect()
 }
 
-/// Log index up to which a node is current. Entries after the last change of the fleet are Raft's own, so a node that
-/// has that change lacks nothing.
+/// Returns the applied index to show for a node. Entries after the last change to the fleet are internal to Raft, so a
+/// node that has applied that change counts as up to date.
 pub(super) fn effective_applied_index(reported: u64, changed: u64, commit: u64) -> u64 {
     if reported >= changed { commit.max(reported) } else { reported }
 }
@@ -96,7 +96,7 @@ pub(super) fn role(node: NodeId, leader: Option<NodeId>, voters: &BTreeSet<NodeI
     }
 }
 
-/// Why a node that reports is not simply ready.
+/// Returns the state to show instead of `ready` if the node's disk is failing or the node is overloaded.
 pub(super) fn degraded_state(report: &Report) -> Option<&'static str> {
     match (report.disk.is_unwritable, report.load.overloaded) {
         (true, _) => Some("disk fails"),
@@ -105,7 +105,7 @@ pub(super) fn degraded_state(report: &Report) -> Option<&'static str> {
     }
 }
 
-/// State of a node in one word. `live` is `None` where it is not known, because this node does not lead.
+/// Returns a node's state as shown by the API. `live` is `None` if it is unknown because this node is not the leader.
 pub(super) fn node_state(
     availability: Availability,
     live: Option<bool>,
@@ -143,7 +143,7 @@ pub(crate) fn status_to_pb(replica: &Replica) -> v1::ClusterStatusReply {
     let alarms = replica.alarms();
     let health = match leader {
         None => "no quorum",
-        // The leader was asked first and did not answer, and this node does not know who reports to it.
+        // The request went to the leader first, which did not respond. This node does not know which voters are live.
         Some(_) if !is_leader => "unknown",
         Some(_) if !replica.has_quorum() => "no quorum",
         Some(_) if live < voters.len() || !alarms.is_empty() => "degraded",

@@ -1,4 +1,4 @@
-//! The targets of apps, as people see them. PURE.
+//! Converts the targets of apps and their health to API messages. PURE.
 
 use std::collections::BTreeSet;
 
@@ -13,8 +13,8 @@ pub(super) fn target_setting_to_pb((target, setting): (&String, &TargetSetting))
     v1::TargetSetting { target: target.clone(), drained_ms, weight: setting.weight }
 }
 
-/// The targets of one app, or of all if the name is empty, in the order of the specs. Those that only people name come
-/// last.
+/// Lists the targets of one app, or of all apps if `app` is empty, in spec order. Targets that appear only in an
+/// operator's drain or weight override come last.
 pub(crate) fn targets_to_pb(fleet: &Fleet, app: &str, observed: Option<&ObservedState>) -> Vec<v1::Target> {
     let apps = fleet.apps.iter().filter(|(name, of)| !of.deleted && (app.is_empty() || name.as_str() == app));
     apps.flat_map(|(name, app)| {
@@ -51,7 +51,7 @@ fn target_to_pb(
     }
 }
 
-/// Whether some node lacks some of it.
+/// Whether any node reports an unavailable endpoint for the target, or no endpoint at all.
 pub(crate) fn is_degraded(target: &v1::Target) -> bool {
     target.nodes.iter().any(|node| node.available < node.endpoints || node.available == 0)
 }
@@ -67,7 +67,7 @@ fn state(is_drained: bool, per_node: &[v1::TargetOnNode]) -> &'static str {
     }
 }
 
-/// What each node sees of a target, by the newest generation that it serves.
+/// Returns the target's status on each node, from the newest generation that the node serves.
 fn status_per_node(
     fleet: &Fleet,
     observed: &ObservedState,
@@ -97,7 +97,7 @@ fn target_report<'a>(
     reported.targets.iter().find(|known| known.target == target)
 }
 
-/// Whether all nodes that know the target say that it is down. What nobody knows counts as up.
+/// Whether every node that reports on the target finds it down. A target without reports counts as up.
 pub(crate) fn is_down(observed: Option<&ObservedState>, app: &AppName, target: &str) -> bool {
     let Some(observed) = observed else { return false };
     let generations = observed.reports.values().flat_map(|node| &node.generations);

@@ -1,11 +1,11 @@
-//! Files about this node for a bug report. Keys, passwords and what visitors sent are not in them.
+//! Collects files about this node for a bug report. They contain no keys, passwords or client data.
 
 use flotilla_api::v1::{DumpFile, NodeDump};
 use flotilla_spec::scrub;
 
 use crate::{logging, node::NodeContext};
 
-/// Largest size of one file, in bytes. The beginning of a longer one is left out: what matters came last.
+/// Maximum size of one file, in bytes. A longer file is truncated at the start, because the latest lines matter most.
 const FILE_BYTES_MAX: usize = 8 << 20;
 
 pub(crate) fn collect(shared: &NodeContext) -> NodeDump {
@@ -29,7 +29,7 @@ pub(crate) fn collect(shared: &NodeContext) -> NodeDump {
     }
 }
 
-/// The last whole lines of a text that are at most `max` bytes long.
+/// The last whole lines of a text, at most `max` bytes in total.
 fn tail(text: &str, max: usize) -> &str {
     let from = text.len().saturating_sub(max);
     if from == 0 {

@@ -1,4 +1,4 @@
-//! Whether the ports that the fleet asks of a node are open there. PURE.
+//! Checks that a node listens on all ports that are assigned to it. PURE.
 
 use flotilla_proxy::{GenerationStatus, PortState, config::TransportProtocol};
 use flotilla_raft_store::{Desired, Fleet, NodeId};
@@ -12,7 +12,7 @@ pub(super) struct PortCheck {
     pub(super) missing: Vec<Finding>,
 }
 
-/// Compares what `node` is asked to serve with what runs there.
+/// Compares the ports that `node` should serve with those that it listens on.
 pub(super) fn check(fleet: &Fleet, node: NodeId, running: &[GenerationStatus]) -> PortCheck {
     let mut result = PortCheck::default();
     let assigned = fleet.assignments.get(&node).into_iter().flatten();

@@ -1,4 +1,4 @@
-//! What the machine of a node allows, and what of that will not do. [`check_host`] is pure; [`HostInfo::read`] looks.
+//! Checks the resource limits of a node's host. [`HostInfo::read`] reads them, and [`check_host`] is pure.
 
 use std::{fs, ops::Range, path::Path};
 
@@ -10,37 +10,38 @@ use nix::sys::{
 
 use super::Finding;
 
-/// Open files below which a node runs out of them before it runs out of anything else.
+/// Recommended minimum for the open file limit. Below it, a node runs out of descriptors before any other resource.
 const DESCRIPTORS_MIN: u64 = 65_536;
-/// Connections that may wait to be accepted, below which a burst of clients is turned away.
+/// Recommended minimum for the listen backlog. Below it, a burst of new connections overflows the accept queue.
 const BACKLOG_MIN: u64 = 1_024;
-/// Ports for connections to targets, below which they run out: one is busy for a minute after its connection.
+/// Recommended minimum number of ephemeral ports for connections to targets. Each port stays in TIME_WAIT for a minute
+/// after its connection closes.
 const LOCAL_PORTS_MIN: u64 = 16_000;
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
-/// Days before its end at which a certificate should have been replaced, and at which somebody must act.
+/// Days before expiry at which a certificate is reported as a warning, and at which it is reported as a problem.
 const EXPIRY_WARNING_DAYS: u64 = 14;
 const EXPIRY_CRITICAL_DAYS: u64 = 3;
 
-/// What was found on a machine; `None` = it does not tell.
+/// The resource limits and usage of a host. `None` means that a value is not available.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HostInfo {
-    /// Files that the process may have open, and that it has open now.
+    /// The hard limit on open files, and the number of files that the process has open.
     pub descriptors_max: Option<u64>,
     pub descriptors: Option<u64>,
-    /// Bytes that are free where the data directory is, and below which changes are refused.
+    /// Free bytes on the file system of the data directory, and the threshold below which changes are rejected.
     pub free_bytes: Option<u64>,
     pub free_bytes_min: u64,
     /// `net.core.somaxconn`.
     pub backlog_max: Option<u64>,
     /// Size of `net.ipv4.ip_local_port_range`.
     pub local_ports: Option<u64>,
-    /// Connections that the firewall follows, and how many it may.
+    /// The number of conntrack entries, and their limit (`nf_conntrack_count`, `nf_conntrack_max`).
     pub followed: Option<u64>,
     pub followed_max: Option<u64>,
 }
 
 impl HostInfo {
-    /// Looks at this machine. `data_dir` need not be there yet.
+    /// Reads the values from this host. `data_dir` does not have to exist yet.
     pub fn read(data_dir: &Path, free_bytes_min: u64) -> Self {
         let existing_dir = data_dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
         // The types differ between platforms.
@@ -50,7 +51,7 @@ impl HostInfo {
         };
         let range = read_numbers("/proc/sys/net/ipv4/ip_local_port_range");
         Self {
-            // A node raises its own limit as far as it may.
+            // A node raises its soft limit to the hard limit.
             descriptors_max: getrlimit(Resource::RLIMIT_NOFILE).ok().map(|(_, hard)| hard),
             descriptors: fs::read_dir("/proc/self/fd").ok().map(|files| files.count() as u64),
             free_bytes: statvfs(existing_dir).ok().map(free),
@@ -66,13 +67,13 @@ impl HostInfo {
     }
 }
 
-/// The numbers in a file of the kernel; none if there is no such file.
+/// Reads the numbers in a `/proc` file; empty if the file does not exist.
 fn read_numbers(path: &str) -> Vec<u64> {
     let text = fs::read_to_string(path).unwrap_or_default();
     text.split_whitespace().filter_map(|word| word.parse().ok()).collect()
 }
 
-/// What of the facts about a machine will not do.
+/// Reports the limits of a host that are too low or nearly exhausted.
 pub fn check_host(host: &HostInfo) -> Vec<Finding> {
     let HostInfo {
         descriptors_max,
@@ -89,15 +90,15 @@ pub fn check_host(host: &HostInfo) -> Vec<Finding> {
         findings.push(Finding { is_problem, code, message, help: help.to_owned() });
     };
     if let Some(max) = *descriptors_max {
-        let help = "set LimitNOFILE=1048576 in the unit of the node, or raise `ulimit -n`";
+        let help = "set LimitNOFILE=1048576 in the node's systemd unit, or raise `ulimit -n`";
         match *descriptors {
             Some(open) if open > max / 10 * 9 => {
-                report(true, "W0701", format!("{open} of {max} files that may be open are open"), help);
+                report(true, "W0701", format!("{open} of {max} file descriptors are in use"), help);
             }
             Some(_) | None if max < DESCRIPTORS_MIN => {
                 let clients = max / 2;
                 let what = format!(
-                    "only {max} files may be open: enough for about {clients} clients, at two for each"
+                    "the open file limit is only {max}: enough for about {clients} clients, at two descriptors each"
                 );
                 report(false, "W0701", what, help);
             }
@@ -105,42 +106,45 @@ pub fn check_host(host: &HostInfo) -> Vec<Finding> {
         }
     }
     if let Some(free) = *free_bytes {
-        let help = "free space where the data directory is";
+        let help = "free up space on the file system of the data directory";
         let (free_mib, min_mib) = (free >> 20, free_bytes_min >> 20);
         if free < *free_bytes_min {
-            let what =
-                format!("{free_mib} MiB of the disk are free, and below {min_mib} MiB changes are refused");
+            let what = format!(
+                "only {free_mib} MiB of disk space is free; changes are rejected below {min_mib} MiB"
+            );
             report(true, "W0702", what, help);
         } else if free < free_bytes_min.saturating_mul(4) {
             let what =
-                format!("{free_mib} MiB of the disk are free; below {min_mib} MiB changes are refused");
+                format!("{free_mib} MiB of disk space is free; changes will be rejected below {min_mib} MiB");
             report(false, "W0702", what, help);
         }
     }
     if let Some(max) = backlog_max.filter(|max| *max < BACKLOG_MIN) {
-        let what =
-            format!("net.core.somaxconn is {max}: a burst of more new clients than that is turned away");
+        let what = format!(
+            "net.core.somaxconn is {max}: a larger burst of connections overflows the listen backlog"
+        );
         report(false, "W0703", what, "sysctl -w net.core.somaxconn=4096");
     }
     if let Some((open, max)) = conntrack_count.zip(*conntrack_max).filter(|(open, max)| open * 10 > max * 8) {
-        let what =
-            format!("the firewall follows {open} connections, and can follow {max}: then it drops new ones");
+        let what = format!(
+            "conntrack table is nearly full ({open} of {max}): once it is full, new connections are dropped"
+        );
         report(open * 20 > max * 19, "W0704", what, "sysctl -w net.netfilter.nf_conntrack_max=1048576");
     }
     if let Some(ports) = local_ports.filter(|ports| *ports < LOCAL_PORTS_MIN) {
-        let what = format!("there are {ports} local ports for connections to each target");
+        let what = format!("only {ports} ephemeral ports are available for connections to each target");
         report(false, "W0705", what, "sysctl -w net.ipv4.ip_local_port_range='1024 65535'");
     }
     findings
 }
 
-/// Judges a certificate that is `valid` between two times, in seconds since 1970. One with a short life is renewed when
-/// a third of it is left, so it is late only in its last quarter.
+/// Checks whether a certificate is about to expire. `valid` is its validity period, in seconds since the Unix epoch. A
+/// short-lived certificate is renewed when a third of its lifetime is left, so it is reported only in its last quarter.
 pub(super) fn check_expiry(name: &str, valid: Range<f64>, now: Timestamp) -> Option<Finding> {
     #[allow(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
-        reason = "it is a time, in whole seconds"
+        reason = "a timestamp in whole seconds"
     )]
     let [from, until] = [valid.start, valid.end].map(|seconds| (seconds as u64).saturating_mul(1000));
     let (lifetime, remaining) = (until.saturating_sub(from), until.checked_sub(now.0));
@@ -154,7 +158,7 @@ pub(super) fn check_expiry(name: &str, valid: Range<f64>, now: Timestamp) -> Opt
     };
     let is_problem =
         remaining.is_none_or(|remaining| remaining < (EXPIRY_CRITICAL_DAYS * DAY_MS).min(lifetime / 8));
-    let help = "put a new one in its place; the node reads it by itself".to_owned();
+    let help = "replace it; the node reloads it automatically".to_owned();
     Some(Finding { is_problem, code: "W0706", message, help })
 }
 

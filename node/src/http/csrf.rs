@@ -1,26 +1,27 @@
-//! What a request over HTTP shows of where it comes from, apart from the connection.
+//! Classifies HTTP requests by their headers, to prevent CSRF and DNS rebinding.
 //!
-//! A browser on the node's machine runs as a user who may do everything, and other websites can make it send requests. So a
-//! request without a token counts as that user's only if no website but the dashboard can have caused it: other sites show in
-//! `Origin` and `Sec-Fetch-Site`, a site whose name was bound to the node's address shows in `Host`, and a form cannot send JSON.
+//! A browser on the node's machine runs as a local user with full permissions, and any website can make it send
+//! requests. So a request without a token is attributed to that user only if no site other than the dashboard can have
+//! triggered it: `Origin` and `Sec-Fetch-Site` reveal cross-origin requests, `Host` reveals DNS rebinding, and an HTML
+//! form cannot send JSON.
 
 use std::net::IpAddr;
 
 use http::{HeaderMap, header};
 
-/// Left by programs that pass requests on for others.
+/// Headers that proxies add when they forward a request.
 const FORWARDING_HEADERS: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-ip", "via"];
 
-/// PURE.
+/// Who a request can be attributed to, based on its headers. PURE.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RequestSource<'a> {
-    /// What `Authorization: Bearer` has. No other website knows it.
+    /// The bearer token from the `Authorization` header. Other websites cannot know it.
     Token(&'a str),
-    /// Whoever has the other end of the connection.
+    /// The request comes from the connection's peer itself.
     Direct,
-    /// The sender may have been made to send the request, or it was passed on: the connection identifies nobody.
+    /// The request may be forged or was forwarded by a proxy, so the connection does not identify the caller.
     Indirect,
-    /// Another website.
+    /// Another website triggered the request.
     CrossOrigin,
 }
 
@@ -44,8 +45,8 @@ pub(super) fn classify(headers: &HeaderMap) -> RequestSource<'_> {
     RequestSource::Direct
 }
 
-/// Whether no stranger can have given this name to the address of the node. Addresses are names of nobody, and names without
-/// a dot belong to the machine or its network.
+/// Whether an attacker cannot have pointed this host name at the node's address. That holds for IP literals, and for
+/// names without a dot, which belong to the machine or its local network.
 fn is_safe_from_dns_rebinding(host: &str) -> bool {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
@@ -86,18 +87,18 @@ mod tests {
             (&[("host", "localhost:7401"), ("origin", "http://localhost:7401")], Direct),
             (&[loopback, ("sec-fetch-site", "same-origin")], Direct),
             (&[loopback, ("sec-fetch-site", "none")], Direct),
-            // A page elsewhere, one at another port of this machine, and one without a name.
+            // Another site, another port on this machine, and an opaque origin.
             (&[loopback, ("origin", "https://evil.example")], CrossOrigin),
             (&[loopback, ("origin", "http://127.0.0.1:8080")], CrossOrigin),
             (&[loopback, ("origin", "null")], CrossOrigin),
             (&[loopback, ("sec-fetch-site", "cross-site")], CrossOrigin),
             (&[loopback, ("sec-fetch-site", "same-site")], CrossOrigin),
-            // A name that was bound to this address, which is of the same origin then.
+            // DNS rebinding: the request appears to be same-origin.
             (&[("host", "evil.example:7401"), ("origin", "http://evil.example:7401")], Indirect),
             (&[("host", "evil.example")], Indirect),
             (&[("host", "127.0.0.1.evil.example")], Indirect),
             (&[loopback, ("x-forwarded-for", "192.0.2.1")], Indirect),
-            // Whoever knows a token means it.
+            // A request with a token is not forged.
             (&[("host", "fleet.example"), ("authorization", "bearer abc")], Token("abc")),
             (&[loopback, ("authorization", "Basic abc")], Token("")),
         ] {

@@ -1,14 +1,14 @@
-//! The dashboard: a page that is a part of this program, and asks the API for everything that it shows.
+//! Serves the dashboard, a web page that is embedded in the binary and gets all its data from the HTTP API.
 
 use axum::{Router, routing::get};
 use http::header;
 
-/// Nothing comes from elsewhere, nothing in the page itself runs, and no other page shows this one in a frame.
+/// The Content Security Policy: same-origin resources only, no inline scripts, and no framing.
 const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// Path, kind and content.
+/// The URL path, content type and content of each file.
 const FILES: [(&str, &str, &str); 13] = [
     ("/", "text/html; charset=utf-8", include_str!("dashboard/index.html")),
     ("/dashboard/style.css", "text/css; charset=utf-8", include_str!("dashboard/style.css")),
@@ -32,7 +32,7 @@ pub(super) fn router() -> Router {
             (header::CONTENT_SECURITY_POLICY, CSP),
             (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
             (header::REFERRER_POLICY, "no-referrer"),
-            // An upgraded node has another one.
+            // The files change when the node is upgraded.
             (header::CACHE_CONTROL, "no-cache"),
         ];
         router.route(path, get(async move || (headers, content)))

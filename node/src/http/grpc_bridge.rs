@@ -1,4 +1,4 @@
-//! Calls the services of this node from inside, past no gate: as if the caller had come to the gRPC port.
+//! Calls this node's gRPC services in-process, through the same authorization layer as calls on the gRPC port.
 
 use bytes::{Buf as _, Bytes};
 use flotilla_api::Method;
@@ -17,7 +17,7 @@ use crate::{
 
 pub(super) type Services = AuthzService<Routes>;
 
-/// Messages as they are on the wire.
+/// A codec that passes encoded messages through unchanged.
 #[derive(Clone, Copy)]
 struct RawCodec;
 
@@ -55,7 +55,7 @@ impl Decoder for RawCodec {
     }
 }
 
-/// The messages of the answer; there is one unless the call streams.
+/// Calls `method` and returns the response messages. There is exactly one unless the method is server-streaming.
 pub(super) async fn call(
     services: &Services,
     method: Method,

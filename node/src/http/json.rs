@@ -1,7 +1,7 @@
-//! Messages of the protocol as JSON, and back, by their descriptors.
+//! Converts protobuf messages to and from JSON, using their descriptors.
 //!
-//! PURE. Names of fields and of enum values are in lowerCamelCase, numbers are numbers, and a spec is a part of the
-//! document. Every field is there, except optional ones that are not set.
+//! PURE. Field names and enum values are lowerCamelCase, integers are JSON numbers, and specs are embedded as JSON
+//! objects. The output has every field except unset optional ones.
 
 use std::sync::LazyLock;
 
@@ -15,19 +15,19 @@ use prost_reflect::{
 use serde_json::{Map, Value};
 
 static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
-    DescriptorPool::decode(flotilla_api::DESCRIPTORS).expect("the compiler of the protocol wrote it")
+    DescriptorPool::decode(flotilla_api::DESCRIPTORS).expect("the generated descriptor set is valid")
 });
 
-/// Bytes that are JSON themselves.
+/// The `bytes` fields that contain JSON.
 const JSON_FIELDS: [&str; 4] = [
     "flotilla.v1.AppChange.spec",
     "flotilla.v1.AppDescription.spec",
     "flotilla.v1.HistoryEntry.spec",
     "flotilla.v1.NameIssuerRequest.settings",
 ];
-/// The spec of an app to be applied. It may be as short as in a file.
+/// The field with the spec of an app to apply. It accepts the same short forms as a spec file.
 const SPEC_FIELD: &str = JSON_FIELDS[0];
-/// How deep a message may be. The deepest one has three levels.
+/// Maximum nesting depth of a message. The deepest message in the protocol has three levels.
 const DEPTH_MAX: usize = 16;
 
 pub(crate) fn is_json_field(field: &FieldDescriptor) -> bool {
@@ -35,16 +35,16 @@ pub(crate) fn is_json_field(field: &FieldDescriptor) -> bool {
 }
 
 pub(crate) fn method_descriptor(method: Method) -> MethodDescriptor {
-    let (service, name) = method.path()[1..].split_once('/').expect("paths of calls have two parts");
-    let service = POOL.get_service_by_name(service).expect("both are made of the same files");
+    let (service, name) = method.path()[1..].split_once('/').expect("a gRPC path is /SERVICE/METHOD");
+    let service = POOL.get_service_by_name(service).expect("every service has a descriptor");
     let found = service.methods().find(|known| known.name() == name);
-    found.expect("both are made of the same files")
+    found.expect("every method has a descriptor")
 }
 
-/// `OUTCOME_PROMOTE_IN_FULL` of the enum `Outcome` is `promoteInFull`.
+/// Returns the JSON name of an enum value: `OUTCOME_PROMOTE_IN_FULL` of the enum `Outcome` becomes `promoteInFull`.
 pub(crate) fn enum_json_name(values: &EnumDescriptor, name: &str) -> String {
     let mut parts = name.split('_').map(str::to_ascii_lowercase);
-    // Every value begins with the name of its enum, which is one word.
+    // Every value is prefixed with the name of its enum, which is one word.
     let is_prefixed =
         name.to_ascii_lowercase().starts_with(&format!("{}_", values.name().to_ascii_lowercase()));
     if is_prefixed {
@@ -81,7 +81,7 @@ fn write_field(field: &FieldDescriptor, value: &Field) -> Value {
         Field::String(value) => value.as_str().into(),
         Field::Bytes(bytes) if is_json_field(field) => serde_json::from_slice(bytes).unwrap_or_default(),
         Field::Bytes(bytes) => BASE64.encode(bytes).into(),
-        // A newer node may know more values than this one.
+        // A newer node may send enum values that are unknown here.
         Field::EnumNumber(number) => match field.kind() {
             Kind::Enum(values) => values
                 .get_value(*number)
@@ -118,7 +118,7 @@ fn key_to_string(key: &MapKey) -> String {
     }
 }
 
-/// Why a document is no such message, with the way to the place: `apps[0].ifVersion is no whole number`.
+/// Why a JSON document does not match the message type, with the field's path: `apps[0].ifVersion must be an integer`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct DecodeError(pub(crate) String);
@@ -134,9 +134,11 @@ fn read_message(
     depth: usize,
 ) -> Result<DynamicMessage, DecodeError> {
     let location = if path.is_empty() { "the body" } else { path };
-    let Value::Object(object) = value else { return Err(DecodeError(format!("{location} is no object"))) };
+    let Value::Object(object) = value else {
+        return Err(DecodeError(format!("{location} must be an object")));
+    };
     if depth > DEPTH_MAX {
-        return Err(DecodeError(format!("{location} is too deep")));
+        return Err(DecodeError(format!("{location} is nested too deeply")));
     }
     let mut message = DynamicMessage::new(descriptor.clone());
     for (name, value) in object {
@@ -149,15 +151,15 @@ fn read_message(
     Ok(message)
 }
 
-/// Finds a field of a message by its name in JSON or in the protocol.
+/// Finds a field by its JSON name or its protobuf name.
 fn find_field(descriptor: &MessageDescriptor, name: &str) -> Option<FieldDescriptor> {
     descriptor.get_field_by_json_name(name).or_else(|| descriptor.get_field_by_name(name))
 }
 
 fn unknown_field(descriptor: &MessageDescriptor, path: &str) -> DecodeError {
     let names: Vec<_> = descriptor.fields().map(|field| field.json_name().to_owned()).collect();
-    let expected = if names.is_empty() { "there are none".to_owned() } else { names.join(", ") };
-    DecodeError(format!("there is no field {path}; known here: {expected}"))
+    let expected = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+    DecodeError(format!("unknown field {path}; valid fields: {expected}"))
 }
 
 fn read_field(
@@ -167,7 +169,9 @@ fn read_field(
     depth: usize,
 ) -> Result<Field, DecodeError> {
     if field.is_map() {
-        let Value::Object(object) = value else { return Err(DecodeError(format!("{path} is no object"))) };
+        let Value::Object(object) = value else {
+            return Err(DecodeError(format!("{path} must be an object")));
+        };
         let values = map_value(field);
         let read = |(key, value): (&String, &Value)| {
             let value = read_value(&values, value, &format!("{path}.{key}"), depth)?;
@@ -176,7 +180,7 @@ fn read_field(
         return object.iter().map(read).collect::<Result<_, _>>().map(Field::Map);
     }
     if field.is_list() {
-        let Value::Array(values) = value else { return Err(DecodeError(format!("{path} is no list"))) };
+        let Value::Array(values) = value else { return Err(DecodeError(format!("{path} must be an array"))) };
         let read = |(index, value)| read_value(field, value, &format!("{path}[{index}]"), depth);
         return values.iter().enumerate().map(read).collect::<Result<_, _>>().map(Field::List);
     }
@@ -189,46 +193,48 @@ fn read_value(
     path: &str,
     depth: usize,
 ) -> Result<Field, DecodeError> {
-    let type_error = |expected: &str| DecodeError(format!("{path} is no {expected}"));
+    let type_error = |expected: &str| DecodeError(format!("{path} must be {expected}"));
     let number = |max: u64| {
-        // Programs that have only floating numbers send large ones as text.
+        // Languages that have only floating-point numbers send large integers as strings.
         let number = value.as_u64().or_else(|| value.as_str()?.parse().ok());
         number
             .filter(|number| *number <= max)
-            .ok_or_else(|| type_error(&format!("whole number from 0 to {max}")))
+            .ok_or_else(|| type_error(&format!("an integer from 0 to {max}")))
     };
     Ok(match field.kind() {
-        Kind::Bool => Field::Bool(value.as_bool().ok_or_else(|| type_error("boolean"))?),
+        Kind::Bool => Field::Bool(value.as_bool().ok_or_else(|| type_error("a boolean"))?),
         Kind::Uint32 | Kind::Fixed32 => {
-            Field::U32(u32::try_from(number(u32::MAX.into())?).map_err(|_| type_error("number"))?)
+            Field::U32(u32::try_from(number(u32::MAX.into())?).map_err(|_| type_error("a number"))?)
         }
         Kind::Uint64 | Kind::Fixed64 => Field::U64(number(u64::MAX)?),
-        Kind::String => Field::String(value.as_str().ok_or_else(|| type_error("text"))?.to_owned()),
+        Kind::String => Field::String(value.as_str().ok_or_else(|| type_error("a string"))?.to_owned()),
         Kind::Bytes if field.full_name() == SPEC_FIELD => Field::Bytes(read_spec(value, path)?.into()),
         Kind::Bytes if is_json_field(field) => Field::Bytes(value.to_string().into()),
         Kind::Bytes => {
             let bytes = value.as_str().and_then(|text| BASE64.decode(text).ok());
-            Field::Bytes(bytes.ok_or_else(|| type_error("text in Base64"))?.into())
+            Field::Bytes(bytes.ok_or_else(|| type_error("a Base64 string"))?.into())
         }
         Kind::Enum(values) => Field::EnumNumber(read_enum(&values, value, path)?),
         Kind::Message(descriptor) => Field::Message(read_message(&descriptor, value, path, depth + 1)?),
         Kind::Int32 | Kind::Sint32 | Kind::Sfixed32 => {
             let number = value.as_i64().and_then(|number| i32::try_from(number).ok());
-            Field::I32(number.ok_or_else(|| type_error("whole number"))?)
+            Field::I32(number.ok_or_else(|| type_error("an integer"))?)
         }
         Kind::Int64 | Kind::Sint64 | Kind::Sfixed64 => {
-            Field::I64(value.as_i64().ok_or_else(|| type_error("whole number"))?)
+            Field::I64(value.as_i64().ok_or_else(|| type_error("an integer"))?)
         }
-        Kind::Float | Kind::Double => return Err(type_error("field that has a form in JSON")),
+        Kind::Float | Kind::Double => {
+            return Err(type_error("omitted: floating-point fields are not supported"));
+        }
     })
 }
 
-/// The canonical form of a spec.
+/// Parses a spec and returns it as canonical JSON.
 fn read_spec(value: &Value, path: &str) -> Result<Vec<u8>, DecodeError> {
     let errors = match flotilla_spec::parse(&value.to_string(), Format::Json) {
         Ok(specs) => match specs.as_slice() {
             [spec] => return Ok(spec.to_json()),
-            _ => return Err(DecodeError(format!("{path} is not one app"))),
+            _ => return Err(DecodeError(format!("{path} must contain exactly one app"))),
         },
         Err(errors) => errors,
     };
@@ -236,7 +242,7 @@ fn read_spec(value: &Value, path: &str) -> Result<Vec<u8>, DecodeError> {
         Some(help) => format!("{} ({help})", error.message),
         None => error.message.clone(),
     });
-    Err(DecodeError(format!("{path} is no spec: {}", messages.collect::<Vec<_>>().join("; "))))
+    Err(DecodeError(format!("{path} is not a valid spec: {}", messages.collect::<Vec<_>>().join("; "))))
 }
 
 fn read_enum(values: &EnumDescriptor, value: &Value, path: &str) -> Result<i32, DecodeError> {
@@ -249,22 +255,22 @@ fn read_enum(values: &EnumDescriptor, value: &Value, path: &str) -> Result<i32, 
             .filter(|known| known.number() != 0)
             .map(|known| enum_json_name(values, known.name()))
             .collect();
-        DecodeError(format!("{path} is none of {}", known.join(", ")))
+        DecodeError(format!("{path} must be one of {}", known.join(", ")))
     })
 }
 
-/// Sets a field to what a path or a query says of it.
+/// Sets a field from a path or query parameter.
 pub(crate) fn set(message: &mut DynamicMessage, name: &str, text: &str) -> Result<(), DecodeError> {
     let descriptor = message.descriptor();
     let field = find_field(&descriptor, name).ok_or_else(|| unknown_field(&descriptor, name))?;
     let value = match field.kind() {
-        // `?follow` is as good as `?follow=true`.
+        // `?follow` is equivalent to `?follow=true`.
         Kind::Bool if text.is_empty() => Value::Bool(true),
         Kind::Bool => text.parse::<bool>().map_or_else(|_| text.into(), Value::Bool),
         _ => text.into(),
     };
     if field.is_map() || matches!(field.kind(), Kind::Message(_)) {
-        return Err(DecodeError(format!("{name} can only be in a body")));
+        return Err(DecodeError(format!("{name} can only be set in the request body")));
     }
     let value = read_value(&field, &value, name, 0)?;
     match field.is_list() {
@@ -324,23 +330,19 @@ mod tests {
         let apply = method_descriptor(Method::FleetApplyApps).input();
         let deep = (0..40).fold(json!({}), |inner, _| json!({ "apps": [inner] }));
         for (descriptor, document, expected) in [
-            (&set_node, json!([]), "the body is no object"),
-            (
-                &set_node,
-                json!({ "act": "drain" }),
-                "there is no field act; known here: request, node, action",
-            ),
-            (&set_node, json!({ "action": "dance" }), "action is none of cordon, uncordon, drain"),
-            (&set_node, json!({ "deadlineMs": -1 }), "deadlineMs is no whole number from 0"),
-            (&set_node, json!({ "force": "yes" }), "force is no boolean"),
-            (&apply, json!({ "apps": {} }), "apps is no list"),
-            (&apply, json!({ "apps": [{ "ifVersion": 1.5 }] }), "apps[0].ifVersion is no whole number"),
+            (&set_node, json!([]), "the body must be an object"),
+            (&set_node, json!({ "act": "drain" }), "unknown field act; valid fields: request, node, action"),
+            (&set_node, json!({ "action": "dance" }), "action must be one of cordon, uncordon, drain"),
+            (&set_node, json!({ "deadlineMs": -1 }), "deadlineMs must be an integer from 0"),
+            (&set_node, json!({ "force": "yes" }), "force must be a boolean"),
+            (&apply, json!({ "apps": {} }), "apps must be an array"),
+            (&apply, json!({ "apps": [{ "ifVersion": 1.5 }] }), "apps[0].ifVersion must be an integer"),
             (
                 &apply,
                 json!({ "apps": [{ "spec": { "name": "web", "lsten": [80] } }] }),
-                "apps[0].spec is no spec: ",
+                "apps[0].spec is not a valid spec: ",
             ),
-            (&apply, deep, "there is no field apps[0].apps"),
+            (&apply, deep, "unknown field apps[0].apps"),
         ] {
             let error = read(descriptor, &document).unwrap_err();
             assert!(error.0.starts_with(expected), "{error}");

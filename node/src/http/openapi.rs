@@ -1,4 +1,4 @@
-//! The HTTP API as an OpenAPI document, made of the routes and of the protocol with its comments.
+//! Generates the OpenAPI document of the HTTP API from the route table and the protobuf definitions with their comments.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -11,7 +11,7 @@ use super::{
     routes::{ResponseMode, Route, route},
 };
 
-/// PURE.
+/// Builds the OpenAPI document. PURE.
 pub(super) fn document() -> Value {
     let mut document = DocumentBuilder::default();
     let mut paths = Map::new();
@@ -29,8 +29,8 @@ pub(super) fn document() -> Value {
         "info": {
             "title": "Flotilla",
             "version": env!("CARGO_PKG_VERSION"),
-            "description": "Every node answers for the whole fleet. With `Accept: text/event-stream` a GET is a stream of \
-                            server-sent events, which goes on after `Last-Event-ID`.",
+            "description": "Any node handles requests for the whole fleet. With `Accept: text/event-stream`, a GET \
+                            returns a stream of server-sent events, which resumes after `Last-Event-ID`.",
             "license": { "name": "Apache-2.0", "identifier": "Apache-2.0" },
         },
         "servers": [{ "url": "/" }],
@@ -42,7 +42,7 @@ pub(super) fn document() -> Value {
                 "token": {
                     "type": "http",
                     "scheme": "bearer",
-                    "description": "What `flotilla cluster user add` prints. The node's own user needs none on its machine.",
+                    "description": "The token that `flotilla cluster user add` prints. The node's own user needs none locally.",
                 },
             },
         },
@@ -53,11 +53,11 @@ fn problem_schema() -> Value {
     let text = |description: &str| json!({ "type": "string", "description": description });
     json!({
         "type": "object",
-        "description": "Why a request was refused.",
+        "description": "Why a request failed.",
         "required": ["code", "message", "help"],
         "properties": {
-            "code": text("Code that `flotilla explain` knows; it keeps its meaning. Empty: there is none."),
-            "message": text("What was refused, and why."),
+            "code": text("A stable error code for `flotilla explain`; empty if there is none."),
+            "message": text("What failed, and why."),
             "help": text("What to do about it."),
         },
     })
@@ -74,7 +74,7 @@ fn me_path() -> Value {
     });
     json!({ "get": {
         "operationId": "Me",
-        "summary": "Tells callers who they are, and what they may do.",
+        "summary": "Returns the caller's identity and role.",
         "tags": ["Cluster"],
         "responses": { "200": success_response(schema, "application/json"), "default": error_response() },
     } })
@@ -84,30 +84,30 @@ fn regions_path() -> Value {
     let mut fields = json!({
         "name": { "type": "string" },
         "url": { "type": "string" },
-        "problem": { "type": "string", "description": "Why the region has told nothing." },
+        "problem": { "type": "string", "description": "Why the region could not be queried." },
     });
     for part in super::regions::RESOURCES {
         fields[part] =
-            json!({ "type": "object", "description": format!("The answer to `/v1/{part}` there.") });
+            json!({ "type": "object", "description": format!("The region's response to `/v1/{part}`.") });
     }
     let region = json!({ "type": "object", "required": ["name", "url"], "properties": fields });
     let schema =
         json!({ "type": "object", "properties": { "regions": { "type": "array", "items": region } } });
     json!({ "get": {
         "operationId": "Regions",
-        "summary": "Asks the other regions that the node's settings name.",
+        "summary": "Queries the other regions that are listed in the node's settings.",
         "tags": ["Cluster"],
         "responses": { "200": success_response(schema, "application/json"), "default": error_response() },
     } })
 }
 
 fn success_response(schema: Value, media_type: &str) -> Value {
-    json!({ "description": "The answer.", "content": { media_type: { "schema": schema } } })
+    json!({ "description": "The request succeeded.", "content": { media_type: { "schema": schema } } })
 }
 
 fn error_response() -> Value {
     let schema = json!({ "$ref": "#/components/schemas/Problem" });
-    json!({ "description": "The request was refused.", "content": { "application/json": { "schema": schema } } })
+    json!({ "description": "The request failed.", "content": { "application/json": { "schema": schema } } })
 }
 
 #[derive(Default)]
@@ -147,7 +147,7 @@ impl DocumentBuilder {
             }
         };
         if route.http_method.name() == "GET" && route.response_mode != ResponseMode::File {
-            let events = "Events, each with such a document as its data.";
+            let events = "Server-sent events, each with the JSON response as its data.";
             success["content"]["text/event-stream"] = json!({ "schema": { "description": events } });
         }
         let comment = self.comment(&call.parent_file(), call.path());
@@ -165,11 +165,11 @@ impl DocumentBuilder {
         operation
     }
 
-    /// Names the schema of a message, and describes it if nobody has.
+    /// Returns a `$ref` to the schema of a message, and adds that schema on first use.
     fn schema_ref(&mut self, message: &MessageDescriptor) -> Value {
         let name = message.full_name().trim_start_matches("flotilla.v1.").to_owned();
         if !self.schemas.contains_key(&name) {
-            // A message may be a part of itself.
+            // Insert a placeholder first, because a message may be recursive.
             self.schemas.insert(name.clone(), Value::Null);
             let mut properties = Map::new();
             for field in message.fields() {
@@ -223,7 +223,7 @@ impl DocumentBuilder {
         }
     }
 
-    /// What the protocol says about something; empty: nothing.
+    /// Returns the protobuf comment of the item at `path`; empty if it has none.
     fn comment(&mut self, file: &FileDescriptor, path: &[i32]) -> String {
         let comments = self.comments.entry(file.name().to_owned()).or_insert_with(|| {
             let info = file.file_descriptor_proto().source_code_info.as_ref();

@@ -1,4 +1,4 @@
-//! Refusals as JSON: the same code, message and advice as over gRPC.
+//! JSON error responses, with the same code, message and hint as over gRPC.
 
 use axum::{
     Json,
@@ -11,16 +11,16 @@ use tonic::{Code, Status};
 use super::{json::DecodeError, routes::RouteError};
 use crate::server::error::help_of;
 
-/// What an answer has whose status is 400 or more.
+/// The body of a response with status 400 or higher.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Problem {
     #[serde(skip)]
     pub(super) status: u16,
-    /// The error code for `flotilla explain`; empty = the problem has none.
+    /// The error code for `flotilla explain`; empty if there is none.
     code: String,
     message: String,
     help: String,
-    /// Verbs that the path takes, if it does not take this one.
+    /// The methods for the `Allow` header of a 405 response.
     #[serde(skip)]
     allow: Vec<&'static str>,
 }
@@ -34,8 +34,8 @@ impl Problem {
         Self::new(
             403,
             "E0703",
-            "another website has caused this request, and may not use this node",
-            "programs send no `Origin`; the dashboard is at `/` of this address",
+            "cross-origin request refused",
+            "API clients should not send `Origin`; the dashboard is served at `/` on this address",
         )
     }
 
@@ -43,34 +43,34 @@ impl Problem {
         Self::new(
             415,
             "E0702",
-            "the request has no JSON",
-            "send `Content-Type: application/json`, and `{}` if there is nothing to say",
+            "the request's content type is not JSON",
+            "send `Content-Type: application/json`, with `{}` as the body if there are no fields",
         )
     }
 
     pub(super) fn too_large(bytes_max: usize) -> Self {
-        let message = format!("the body broke off, or has more than {} MiB", bytes_max >> 20);
+        let message = format!("the request body is incomplete or larger than {} MiB", bytes_max >> 20);
         Self::new(413, "E0702", message, "apply fewer apps at a time")
     }
 
     pub(super) fn too_many_streams() -> Self {
-        Self::new(503, "E0706", "too many streams are open at this node", "ask another node")
+        Self::new(503, "E0706", "too many streams are open on this node", "try another node")
     }
 }
 
 impl From<DecodeError> for Problem {
     fn from(error: DecodeError) -> Self {
-        Self::new(400, "E0702", error.0, "`/v1/openapi.json` of this node describes every request")
+        Self::new(400, "E0702", error.0, "see `/v1/openapi.json` on this node for the request format")
     }
 }
 
 impl From<RouteError> for Problem {
     fn from(error: RouteError) -> Self {
-        const HELP: &str = "`/v1/openapi.json` of this node lists every request";
+        const HELP: &str = "see `/v1/openapi.json` on this node for all paths and methods";
         match error {
-            RouteError::UnknownPath => Self::new(404, "E0701", "there is nothing at this path", HELP),
+            RouteError::UnknownPath => Self::new(404, "E0701", "unknown API path", HELP),
             RouteError::MethodNotAllowed(allow) => {
-                let message = format!("this path takes {}", allow.join(", "));
+                let message = format!("method not allowed: this path accepts {}", allow.join(", "));
                 Self { allow, ..Self::new(405, "E0701", message, HELP) }
             }
         }
@@ -84,7 +84,7 @@ impl From<Status> for Problem {
     }
 }
 
-/// PURE.
+/// Maps a gRPC status code to an HTTP status code. PURE.
 fn http_status(code: Code) -> u16 {
     match code {
         Code::Ok => 200,

@@ -1,5 +1,5 @@
-//! Asks other regions what their dashboards show. The node does that, so that a browser needs neither their tokens nor a way
-//! to them.
+//! Fetches dashboard data from other regions. The node does this so that the browser needs neither their tokens nor
+//! network access to them.
 
 use std::{path::Path, time::Duration};
 
@@ -12,21 +12,22 @@ use serde_json::{Map, Value, json};
 
 use crate::config::{OtherRegion, Remote};
 
-/// The paths below `/v1/` that a region is judged by.
+/// The resources under `/v1/` that are fetched from each region.
 pub(super) const RESOURCES: [&str; 4] = ["cluster", "apps", "rollouts", "traffic"];
-/// How long a region may take; after that it is shown as silent.
+/// How long a region may take to respond before it is shown as unreachable.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
-/// Largest answer, in bytes. The list of 10,000 apps has a few MiB.
+/// Maximum response size, in bytes. A list of 10,000 apps takes a few MiB.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
-/// Returns each region with its [`RESOURCES`], or with the `problem` that keeps it from telling them.
+/// Returns each region with its [`RESOURCES`], or with a `problem` that says why they could not be fetched.
 pub(super) async fn query_all(regions: &[OtherRegion]) -> Value {
     json!({ "regions": join_all(regions.iter().map(query_region)).await })
 }
 
 async fn query_region(region: &OtherRegion) -> Value {
     let result = tokio::time::timeout(RESPONSE_TIMEOUT, fetch_resources(region)).await;
-    let mut result = match result.unwrap_or_else(|_| Err(anyhow!("no answer within {RESPONSE_TIMEOUT:?}"))) {
+    let mut result = match result.unwrap_or_else(|_| Err(anyhow!("no response within {RESPONSE_TIMEOUT:?}")))
+    {
         Ok(resources) => Value::Object(resources),
         Err(error) => json!({ "problem": format!("{error:#}") }),
     };
@@ -37,7 +38,9 @@ async fn query_region(region: &OtherRegion) -> Value {
 
 async fn fetch_resources(region: &OtherRegion) -> anyhow::Result<Map<String, Value>> {
     let token = match &region.token_file {
-        Some(file) => Some(read_token(file).await.with_context(|| format!("read {}", file.display()))?),
+        Some(file) => {
+            Some(read_token(file).await.with_context(|| format!("failed to read {}", file.display()))?)
+        }
         None => None,
     };
     let responses =
@@ -59,6 +62,6 @@ async fn fetch(dashboard: &Remote, resource: &str, token: Option<&Token>) -> any
     match (response.status(), body["message"].as_str()) {
         (status, _) if status.is_success() && body.is_object() => Ok(body),
         (_, Some(message)) => bail!("{message}"),
-        (status, None) => bail!("what answers there is no dashboard of a fleet ({status})"),
+        (status, None) => bail!("the server is not a Flotilla dashboard ({status})"),
     }
 }

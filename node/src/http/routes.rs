@@ -1,14 +1,15 @@
-//! Which request of the HTTP API is which call: one table over all of them. A new call does not compile until it is in here.
+//! The table that maps HTTP requests to gRPC methods. A new method does not compile until it is listed here.
 //!
-//! PURE. What a caller may do is said by the same table as for gRPC, `security/roles.rs`.
+//! PURE. Permissions come from the same table as for gRPC, `security/roles.rs`.
 
 use flotilla_api::Method;
 
-/// A request, and the call that answers it.
+/// The HTTP route of a gRPC method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Route {
     pub(crate) http_method: HttpMethod,
-    /// A `{field}` is a field of the call's message. Other fields come from the query, or from the body where there is one.
+    /// The path template. A `{field}` segment sets that field of the request message. Other fields come from the query
+    /// string, or from the body if there is one.
     pub(crate) path: &'static str,
     pub(crate) response_mode: ResponseMode,
 }
@@ -21,31 +22,31 @@ pub(crate) enum HttpMethod {
     Delete,
 }
 
-/// What becomes of the messages that a call answers with.
+/// How the response messages of a gRPC call become an HTTP response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ResponseMode {
-    /// There is one. As a stream it is sent again after every change.
+    /// There is one message. An event stream sends it again after every change.
     Single,
-    /// Each replaces the one before.
+    /// Each message replaces the previous one.
     Latest,
-    /// Each adds to those before. As a stream it goes on with what is new.
+    /// Each message adds to the previous ones. An event stream sets the request field `follow` to receive new messages.
     Incremental { follow: &'static str, cursor: Cursor },
-    /// The parts of a file.
+    /// The messages are the chunks of a file.
     File,
 }
 
-/// How a client whose stream has broken off says what it has, and how that is asked for.
+/// How a client resumes an interrupted event stream. `after` names the request field that takes the position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cursor {
-    /// Every message replaces those before.
+    /// No position is needed, because every message replaces the previous ones.
     None,
-    /// The log index in the message.
+    /// The position is the log index in the message.
     Index { after: &'static str },
-    /// The time of the last record, in microseconds since 1970.
+    /// The position is the time of the last record, in microseconds since the Unix epoch.
     Time { after: &'static str },
 }
 
-/// `None`: the call is for nodes, or for a client that makes keys.
+/// Returns the HTTP route of a method; `None` if it has none, such as methods for nodes or for clients that generate keys.
 pub(crate) fn route(method: Method) -> Option<Route> {
     use HttpMethod::{Delete, Get, Post, Put};
     let single = |http_method, path| Some(Route { http_method, path, response_mode: ResponseMode::Single });
@@ -105,9 +106,9 @@ pub(crate) fn route(method: Method) -> Option<Route> {
         Method::TeamsUpdateTeam => single(Post, "/v1/teams/{name}"),
         Method::TeamsRemoveTeam => single(Delete, "/v1/teams/{name}"),
         Method::TeamsAssignToTeam => single(Post, "/v1/teams/{name}/assign"),
-        // What `flotilla check`, `top` and `debug dump` make their answers of; `/metrics` and `/v1/traffic` have it for programs.
+        // Raw data for `flotilla check`, `top` and `debug dump`. Scripts can use `/metrics` and `/v1/traffic` instead.
         Method::FleetSurvey | Method::FleetDump => None,
-        // They make, take over or replace a whole cluster: that is done with `flotilla`, which keeps the keys that follow.
+        // These create, take over or replace a whole cluster. That requires the CLI, which stores the resulting keys.
         Method::ClusterInit
         | Method::ClusterJoin
         | Method::ClusterRestore
@@ -145,30 +146,30 @@ impl HttpMethod {
         }
     }
 
-    /// Whether the fields of the message come in a body.
+    /// Whether requests with this method carry the message fields in a body.
     pub(crate) fn has_body(self) -> bool {
         matches!(self, Self::Put | Self::Post)
     }
 }
 
-/// A request that fits a route: the call, and the fields that its path names.
+/// A matched route, with its gRPC method and path parameters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RouteMatch {
     pub(crate) method: Method,
     pub(crate) route: Route,
-    /// Names of fields with their values, still percent-encoded.
+    /// The path parameters as field names and values. The values are still percent-encoded.
     pub(crate) fields: Vec<(&'static str, String)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RouteError {
     UnknownPath,
-    /// The path takes these verbs.
+    /// The path exists, but accepts only these methods.
     MethodNotAllowed(Vec<&'static str>),
 }
 
 pub(crate) fn find(http_method: &str, path: &str) -> Result<RouteMatch, RouteError> {
-    // HEAD gets the head of the answer to GET.
+    // HEAD is routed like GET.
     let http_method = if http_method == "HEAD" { "GET" } else { http_method };
     let mut allowed = Vec::new();
     for &method in Method::ALL {
@@ -183,7 +184,7 @@ pub(crate) fn find(http_method: &str, path: &str) -> Result<RouteMatch, RouteErr
     Err(if allowed.is_empty() { RouteError::UnknownPath } else { RouteError::MethodNotAllowed(allowed) })
 }
 
-/// The fields that `path` has in the places of a template; `None`: it is another path.
+/// Matches `path` against a template and returns the path parameters; `None` if it does not match.
 fn match_path(template: &'static str, path: &str) -> Option<Vec<(&'static str, String)>> {
     let (mut expected, mut parts) = (template.split('/'), path.split('/'));
     let mut fields = Vec::new();

@@ -1,7 +1,7 @@
-//! Answers that go on, as server-sent events.
+//! Streaming responses as server-sent events.
 //!
-//! A client that comes back says in `Last-Event-ID` how far it was, and misses nothing. The last event of a stream that is over
-//! is `end`; a client that comes back after it is told to stay away.
+//! A reconnecting client sends its position in `Last-Event-ID` and misses no events. A finished stream ends with the
+//! event `end`; a client that reconnects after it gets 204, which stops further reconnects.
 
 use std::{collections::BTreeMap, convert::Infallible, time::Duration};
 
@@ -24,18 +24,18 @@ use super::{
 };
 use crate::security::AuthenticatedCaller;
 
-/// Id of the event after which there is nothing.
+/// The id of the final event of a stream.
 const END: &str = "end";
-/// How long a client waits before it comes back.
+/// How long a client waits before it reconnects.
 const RETRY: Duration = Duration::from_secs(1);
-/// Shortest time between two looks at something that does not say by itself that it has changed.
+/// Minimum time between two polls of a method that does not stream changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Programs on the way close connections on which nothing is said.
+/// Interval of keep-alive comments. Intermediate proxies close idle connections.
 const KEEPALIVE: Duration = Duration::from_secs(15);
-/// Longest life of a stream. Its client comes back at once.
+/// Maximum lifetime of a stream, after which the client reconnects.
 const LIFETIME_MAX: Duration = Duration::from_secs(600);
 
-/// One thing to follow.
+/// A gRPC call whose responses a client watches.
 pub(super) struct Subscription {
     pub(super) matched: RouteMatch,
     pub(super) message: DynamicMessage,
@@ -72,8 +72,8 @@ impl HttpApi {
         self.sse_response(events, &caller)
     }
 
-    /// Several streams over one connection: browsers have only a few of them for each address. `all`: with the names that the
-    /// client has given them.
+    /// Multiplexes several streams over one connection, because browsers limit the connections per origin. Each
+    /// subscription comes with the name that the client gave it.
     pub(super) fn multiplexed_stream(
         &self,
         subscriptions: Vec<(String, Subscription)>,
@@ -109,14 +109,14 @@ impl HttpApi {
     ) -> Result<Response, Problem> {
         let permit = self.streams.clone().try_acquire_owned().map_err(|_| Problem::too_many_streams())?;
         let end = select(Box::pin(self.stop.clone().cancelled_owned()), Box::pin(sleep(LIFETIME_MAX)));
-        // The client reconnects, and is then told why it is refused.
+        // End the stream when the caller loses access. The client reconnects and then gets the error.
         let end = select(end, Box::pin(self.authz.clone().wait_until_ended(caller.1.clone())));
         let events = events.take_until(end).map(move |event| {
             let _permit = &permit;
             Ok::<_, Infallible>(event)
         });
         let response = Sse::new(events).keep_alive(KeepAlive::new().interval(KEEPALIVE));
-        // So that nginx passes events on as they come.
+        // Stop nginx from buffering the events.
         Ok(([("x-accel-buffering", "no")], response).into_response())
     }
 }
@@ -125,7 +125,7 @@ fn last_event_id(headers: &HeaderMap) -> &str {
     headers.get("last-event-id").and_then(|id| id.to_str().ok()).unwrap_or_default()
 }
 
-/// How far a client is with each of several streams, by their numbers: `0:17,2:40`. PURE.
+/// Parses the event id of a multiplexed stream into a position per subscription index: `0:17,2:40`. PURE.
 fn parse_cursors(text: &str) -> BTreeMap<usize, u64> {
     let read = |part: &str| {
         let (index, cursor) = part.split_once(':')?;
@@ -139,7 +139,7 @@ fn format_cursors(cursors: &BTreeMap<usize, u64>) -> String {
 }
 
 impl Subscription {
-    /// Asks for what comes after `last`, the id of an event; empty: the client is new.
+    /// Makes the request follow new messages after the event id `last`, which is empty for a new client.
     fn resume_after(&mut self, last: &str) -> Result<(), json::DecodeError> {
         let ResponseMode::Incremental { follow, cursor } = self.matched.route.response_mode else {
             return Ok(());
@@ -156,7 +156,7 @@ impl Subscription {
 
 struct SseEvent {
     payload: Payload,
-    /// How far the client is that has heard it.
+    /// The position from which a client resumes after this event.
     cursor: Option<u64>,
 }
 
@@ -167,7 +167,7 @@ enum Payload {
 }
 
 enum WatchState {
-    /// Asks at this time.
+    /// The call starts at this time.
     StartAt(Instant),
     Active(Box<Streaming<Bytes>>),
     Finished,
@@ -178,9 +178,9 @@ struct Watcher {
     subscription: Subscription,
     caller: AuthenticatedCaller,
     state: WatchState,
-    /// Begins again, where it was, when the stream breaks off or is over.
+    /// Whether to restart the call from the last position when it fails or ends.
     should_restart: bool,
-    /// What came last.
+    /// The last message received, to skip unchanged poll results.
     last_message: Option<Bytes>,
 }
 
@@ -210,7 +210,7 @@ impl Watcher {
                 WatchState::Active(mut messages) => match messages.message().await {
                     Ok(Some(message)) => {
                         self.state = WatchState::Active(messages);
-                        // What is asked again and again is mostly as it was.
+                        // Skip a poll result that has not changed.
                         if self.subscription.matched.route.response_mode == ResponseMode::Single
                             && self.last_message.as_ref() == Some(&message)
                         {
@@ -238,7 +238,7 @@ impl Watcher {
     fn emit(mut self, value: Value) -> (SseEvent, Self) {
         let cursor = cursor_of(self.subscription.matched.route.response_mode, &value);
         if let Some(cursor) = cursor {
-            // It is a field that takes numbers.
+            // This cannot fail: the cursor field is numeric.
             drop(self.subscription.resume_after(&cursor.to_string()));
         }
         (SseEvent { payload: Payload::Value(value), cursor }, self)
@@ -260,7 +260,7 @@ impl Watcher {
     }
 }
 
-/// How far a client is that has this message. PURE.
+/// Returns the position from which a client resumes after this message. PURE.
 fn cursor_of(mode: ResponseMode, value: &Value) -> Option<u64> {
     let ResponseMode::Incremental { cursor, .. } = mode else { return None };
     match cursor {

@@ -1,4 +1,5 @@
-//! Every metric of the node beside those of the proxy, with its labels and its meaning, and the page about all of them.
+//! The node's metrics (the proxy has its own table), with their labels and descriptions. `docs/metrics.md` is generated
+//! from both tables.
 
 use flotilla_proxy::metrics::families::{self as proxy, ANY, Family, counter, gauge, histogram};
 use flotilla_spec::MetricsDetail;
@@ -21,98 +22,94 @@ const FAMILIES: &[(&str, &[Family])] = &[
             gauge(
                 "flotilla_build_info",
                 &[("version", ANY), ("commit", ANY)],
-                "The version that runs; always 1. `commit` is empty unless `FLOTILLA_COMMIT` was set when it was built, as \
+                "The running version; always 1. `commit` is empty unless `FLOTILLA_COMMIT` was set at build time, as \
                  `deploy/package` does",
             ),
             gauge("flotilla_apps", &[], "Apps in the fleet"),
             gauge(
                 "flotilla_cluster_alarms",
                 &[],
-                "Alarms that this node knows of: replicas that differ, outdated or diverged stores, a split cluster",
+                "Alarms known to this node: inconsistent replicas, outdated or diverged stores, a split cluster",
             ),
             counter(
                 "flotilla_acme_order_failures_total",
                 &[("kind", &["first", "renewal"])],
-                "Failed attempts of this leader to get a certificate from ACME",
+                "On the leader: failed ACME certificate orders",
             ),
             gauge(
                 "flotilla_acme_orders_failing",
                 &[("kind", &["first", "renewal"])],
-                "Hosts whose last attempt to get a certificate has failed; `flotilla cert list` has the errors",
+                "Hosts whose last certificate order failed; `flotilla cert list` shows the errors",
             ),
-            gauge("flotilla_raft_has_leader", &[], "1 while this node hears a leader that has a majority"),
+            gauge(
+                "flotilla_raft_has_leader",
+                &[],
+                "1 while this node is in contact with a leader that has a quorum",
+            ),
             gauge(
                 "flotilla_raft_leader_unchanged_seconds",
                 &[],
-                "For how long this node has had the same leader, or none",
+                "How long this node has had the same leader, or no leader",
             ),
-            gauge("flotilla_raft_is_leader", &[], "1 while this node leads"),
-            gauge("flotilla_raft_voter", &[], "1 while this node votes"),
-            gauge("flotilla_raft_voters", &[], "Voters in the membership this node knows"),
+            gauge("flotilla_raft_is_leader", &[], "1 while this node is the leader"),
+            gauge("flotilla_raft_voter", &[], "1 while this node is a voter"),
+            gauge("flotilla_raft_voters", &[], "Voters in this node's view of the membership"),
             gauge("flotilla_raft_term", &[], "The Raft term of this node"),
             gauge("flotilla_raft_log_index", &[], "Index of the last log entry of this node"),
             gauge(
                 "flotilla_raft_commit_index",
                 &[],
-                "Index of the last log entry that a majority of the voters has, as far as this node knows",
+                "Index of the last log entry that this node knows to be committed",
             ),
             gauge("flotilla_raft_applied_index", &[], "Index of the last log entry applied on this node"),
-            counter(
-                "flotilla_raft_leader_changes_total",
-                &[],
-                "Times this node saw another leader than before",
-            ),
+            counter("flotilla_raft_leader_changes_total", &[], "Leader changes observed by this node"),
             gauge(
                 "flotilla_raft_peer_lag_entries",
                 &[("peer", ANY)],
-                "On the leader: log entries a peer has not got yet",
+                "On the leader: log entries not yet replicated to a peer",
             ),
             counter(
                 "flotilla_raft_proposals_total",
                 &[("result", &["applied", "refused", "failed"])],
-                "On the leader: changes by people and by the fleet itself; `failed` means that there was no answer",
+                "On the leader: changes proposed by users and by controllers; `failed` means that the outcome is unknown",
             ),
             histogram(
                 "flotilla_raft_commit_duration_seconds",
                 &[],
-                "On the leader: from a change to its effect",
+                "On the leader: time from proposing a change until it is applied",
             ),
-            histogram(
-                "flotilla_raft_fsync_duration_seconds",
-                &[],
-                "Time that the disk of the store takes to sync",
-            ),
+            histogram("flotilla_raft_fsync_duration_seconds", &[], "Duration of fsync calls of the store"),
             gauge(
                 "flotilla_raft_peer_rtt_seconds",
                 &[("peer", ANY)],
-                "On the leader: how long a peer took to answer the last message, its disk included",
+                "On the leader: round-trip time of the last AppendEntries request to a peer, including its disk write",
             ),
             counter(
                 "flotilla_raft_snapshots_total",
                 &[("kind", &["made", "received"])],
-                "Snapshots of the fleet",
+                "Raft snapshots created or received",
             ),
             gauge(
                 "flotilla_clock_skew_seconds",
                 &[],
-                "How far the time of day of this machine is ahead of the leader's, to about a second; negative when it is behind",
+                "How far this machine's wall clock is ahead of the leader's, accurate to about a second; negative if it is behind",
             ),
-            gauge("flotilla_store_free_bytes", &[], "What the node may still write to the disk of its store"),
+            gauge("flotilla_store_free_bytes", &[], "Disk space available to the store"),
             gauge(
                 "flotilla_store_takes_changes",
                 &[],
-                "0 while the disk of the store is full or fails; what the node serves it serves on",
+                "0 while the store's disk is full or failing; the node keeps serving its current configuration",
             ),
             gauge("flotilla_store_size_bytes", &[], "Bytes of the log store and the snapshots on disk"),
             gauge(
                 "flotilla_node_drain_phase",
                 &[("phase", &["lame duck", "quiet", "draining", "empty", "cut"])],
-                "1 in the phase that this node has reached in giving its traffic up; all 0 when it does not",
+                "1 for the current phase of this node's drain; all 0 if it is not draining",
             ),
             gauge(
                 "flotilla_config_last_apply_success_timestamp_seconds",
                 &[],
-                "When this node last began to serve a generation that the fleet asks for",
+                "When this node last started to serve a desired generation",
             ),
             counter(
                 "flotilla_config_apply_failures_total",
@@ -124,83 +121,87 @@ const FAMILIES: &[(&str, &[Family])] = &[
     (
         "The process",
         &[
-            counter("process_cpu_seconds_total", &[], "Time that processors spent on the process"),
-            gauge("process_open_fds", &[], "Open files and sockets"),
-            gauge("process_max_fds", &[], "Files and sockets that may be open"),
+            counter("process_cpu_seconds_total", &[], "Total user and system CPU time"),
+            gauge("process_open_fds", &[], "Open file descriptors"),
+            gauge("process_max_fds", &[], "Maximum number of open file descriptors"),
             gauge("process_threads", &[], "Threads"),
-            gauge("process_resident_memory_bytes", &[], "Memory in use, with files that are mapped"),
-            gauge("process_virtual_memory_bytes", &[], "Address space in use"),
-            gauge("process_start_time_seconds", &[], "When the process started, in seconds since 1970"),
+            gauge("process_resident_memory_bytes", &[], "Resident memory size, including mapped files"),
+            gauge("process_virtual_memory_bytes", &[], "Virtual memory size"),
+            gauge("process_start_time_seconds", &[], "Start time of the process, as a Unix timestamp"),
             counter(
                 "flotilla_admin_requests_total",
                 &[("method", ANY), ("code", ANY)],
-                "Calls of the API that people and programs made at this node, by gRPC and by HTTP, with their gRPC code; a stream \
-                 counts as `Ok` when it begins",
+                "API calls from clients to this node, over gRPC and HTTP, by gRPC status code; a stream counts as `Ok` \
+                 when it starts",
             ),
             gauge(
                 TAP_SESSIONS,
                 &[],
-                "Readers of this node's requests: `flotilla logs`, `flotilla tap` and the dashboard",
+                "Clients streaming this node's access log: `flotilla logs`, `flotilla tap` and the dashboard",
             ),
             counter(
                 "flotilla_otlp_messages_total",
                 &[("kind", &["traces", "metrics"]), ("result", &["ok", "failed"])],
-                "Messages to the receiver in `[otlp]` of the node settings",
+                "Export requests to the OTLP collector that is configured in `[otlp]`",
             ),
-            gauge("flotilla_runtime_workers", &[RUNTIME], "Threads for traffic, and for all else"),
+            gauge(
+                "flotilla_runtime_workers",
+                &[RUNTIME],
+                "Worker threads of the data plane and of the control plane",
+            ),
             counter(
                 "flotilla_runtime_busy_seconds_total",
                 &[RUNTIME],
-                "Time that these threads were at work; its rate over their number is their load",
+                "Time that the worker threads were busy; its rate divided by the number of workers is their utilization",
             ),
-            gauge("flotilla_runtime_queue_depth", &[RUNTIME], "Tasks that wait for a thread"),
+            gauge("flotilla_runtime_queue_depth", &[RUNTIME], "Tasks waiting in the runtime's global queue"),
             gauge(
                 "flotilla_metrics_series",
                 &[],
-                "Series on this page; from `[metrics] series_max` of the node settings on, details are counted as `__other__`",
+                "Exported series; once `[metrics] series_max` is reached, new routes and targets are aggregated as `__other__`",
             ),
         ],
     ),
     (
         "Rollouts and placement",
         &[
-            gauge("flotilla_rollout_in_progress", &[APP], "1 while a rollout of the app is under way"),
+            gauge("flotilla_rollout_in_progress", &[APP], "1 while a rollout of the app is in progress"),
             gauge(
                 "flotilla_rollout_phase",
                 &[APP, ("phase", &PHASES)],
-                "1 in the phase that the rollout of an app is in",
+                "1 for the current phase of the app's rollout",
             ),
             gauge(
                 "flotilla_rollout_last_progress_timestamp_seconds",
                 &[APP],
-                "When the rollout of an app last got further",
+                "When the app's rollout last made progress",
             ),
             counter(
                 "flotilla_rollouts_total",
                 &[APP, ("result", &["completed", "rolled_back", "failed", "paused", "superseded"])],
-                "On the leader: rollouts that ended or stopped",
+                "On the leader: rollouts that ended or were paused",
             ),
-            histogram(DURATION, &[APP], "On the leader: from the start of a rollout to its end"),
+            histogram(DURATION, &[APP], "On the leader: time from the start of a rollout to its end"),
             counter(
                 "flotilla_probes_total",
                 &[APP, ("probe", ANY), ("result", &["pass", "fail"])],
-                "Answers to the probes of an app",
+                "Results of the app's probes",
             ),
-            gauge(
-                "flotilla_probe_passing",
-                &[APP, ("probe", ANY)],
-                "1 while the last answer to a probe was good",
-            ),
+            gauge("flotilla_probe_passing", &[APP, ("probe", ANY)], "1 if the last run of the probe passed"),
             counter(
                 "flotilla_drift_repairs_total",
                 &[APP],
-                "Times what served differed from what was decided",
+                "Times that the running configuration differed from the desired one and was repaired",
             ),
-            gauge(REPLICAS_WANTED, &[APP], "Replicas of an app that was scaled, by hand or by itself"),
+            gauge(
+                REPLICAS_WANTED,
+                &[APP],
+                "Desired replicas of an app that was scaled manually or automatically",
+            ),
             gauge(
                 "flotilla_fleet_nodes_recommended",
                 &[],
-                "Nodes that the fleet should have more, for apps that found no room for all their replicas",
+                "Additional nodes needed to place all replicas of all apps",
             ),
         ],
     ),
@@ -210,33 +211,33 @@ const FAMILIES: &[(&str, &[Family])] = &[
             gauge(
                 "flotilla_balancer_in_sync",
                 &[BALANCER],
-                "On the leader: 1 while a load balancer was seen to have what it should",
+                "On the leader: 1 while a load balancer's observed state matches its desired state",
             ),
             counter(
                 "flotilla_balancer_pushes_total",
                 &[BALANCER, ("result", &["ok", "error", "fenced"])],
-                "On the leader: changes made to a load balancer, and rounds with it that failed or were fenced",
+                "On the leader: changes pushed to a load balancer, and sync attempts that failed or were fenced",
             ),
             histogram(
                 "flotilla_balancer_delay_seconds",
                 &[BALANCER],
-                "On the leader: from a change of where apps serve to a load balancer that was seen to have it",
+                "On the leader: time from a change of an app's serving nodes until it was observed on the load balancer",
             ),
             gauge(
                 "flotilla_balancer_observed_timestamp_seconds",
                 &[BALANCER],
-                "On the leader: when a load balancer was last seen",
+                "On the leader: when a load balancer's state was last observed",
             ),
         ],
     ),
 ];
 
-/// All metrics of the process by what they are about.
+/// All metrics of the process, grouped by topic.
 pub(super) fn all() -> impl Iterator<Item = &'static (&'static str, &'static [Family])> {
     FAMILIES.iter().chain(proxy::FAMILIES)
 }
 
-/// What an app must want to know for a metric to have series of it. PURE.
+/// Returns the `metrics.detail` level that an app needs to get series of this metric. PURE.
 pub(super) fn required_detail(name: &str) -> MetricsDetail {
     match name {
         "flotilla_route_request_duration_seconds" => MetricsDetail::Route,
@@ -247,7 +248,7 @@ pub(super) fn required_detail(name: &str) -> MetricsDetail {
     }
 }
 
-/// Checks that a series is one that the docs describe. PURE.
+/// Whether a series has a documented name and labels. PURE.
 pub(super) fn is_documented(key: &metrics::Key) -> bool {
     let family = all().flat_map(|(_, families)| *families).find(|family| family.name == key.name());
     family.is_some_and(|family| family.has(key.labels().map(|label| (label.key(), label.value()))))
@@ -309,11 +310,11 @@ of objects that were removed disappear within seconds. An app's traffic series a
         let differs = page.lines().zip(written.lines()).find(|(now, then)| now != then);
         assert!(
             page == written,
-            "docs/metrics.md is old, at {differs:?}: `UPDATE=1 cargo test --workspace --lib -- the_page_of` writes it anew"
+            "docs/metrics.md is out of date at {differs:?}: run `UPDATE=1 cargo test --workspace --lib -- the_page_of`"
         );
     }
 
-    /// What is counted without a description fails where it is first counted; this finds descriptions of nothing.
+    /// Finds documented metrics that are never recorded. The opposite case fails an assertion on first use.
     #[test]
     fn every_metric_is_recorded_somewhere() {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -327,7 +328,7 @@ of objects that were removed disappear within seconds. An app's traffic series a
         ];
         let code = files.map(|file| fs::read_to_string(folder.join(file)).unwrap()).concat();
         for family in all().flat_map(|(_, families)| *families) {
-            assert!(code.contains(&format!("\"{}\"", family.name)), "{} is never counted", family.name);
+            assert!(code.contains(&format!("\"{}\"", family.name)), "{} is never recorded", family.name);
         }
     }
 }

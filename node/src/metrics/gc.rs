@@ -1,5 +1,5 @@
-//! Removes series of apps, targets, routes, balancers and peers that are gone from `/metrics`; names that come and go
-//! must not pile up.
+//! Removes the series of deleted apps, targets, routes, balancers and peers from `/metrics`, so that churn does not
+//! grow the number of series without bound.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,13 +16,13 @@ use tokio::time::MissedTickBehavior;
 use super::{Exporter, REPLICAS_WANTED, families, registry::OTHER};
 use crate::node::NodeContext;
 
-/// How often series that are gone are looked for.
+/// How often stale series are removed.
 const GC_INTERVAL: Duration = Duration::from_secs(5);
-/// Number of apps that are looked at in one go, before other tasks of the control plane have their turn.
+/// Number of apps that are checked before yielding to other control plane tasks.
 const APPS_PER_BATCH: usize = 100;
 
-/// Looks at the apps of which something has changed, and again at those whose series could not be removed yet because
-/// somebody still counted in them.
+/// Periodically removes the stale series of apps that have changed. Series that still have a handle are checked again
+/// in the next round.
 pub(super) async fn run(exporter: &Exporter, shared: &NodeContext) {
     let mut interval = tokio::time::interval(GC_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -50,13 +50,13 @@ pub(super) async fn run(exporter: &Exporter, shared: &NodeContext) {
     }
 }
 
-/// The parts of one app that exist, by which its series are kept. PURE.
+/// The label values that still exist for one app, which decide the series to keep. PURE.
 #[derive(Debug, Default)]
 struct LiveLabels {
-    /// Whether the app is in the fleet or still runs here.
+    /// Whether the app is in the fleet or still runs on this node.
     app_exists: bool,
     is_scaled: bool,
-    /// What the app wants to know of its routes and targets.
+    /// The highest `metrics.detail` level among the app's running generations.
     detail: MetricsDetail,
     /// Existing values of each label.
     values: BTreeMap<&'static str, BTreeSet<String>>,
@@ -72,7 +72,7 @@ impl LiveLabels {
             detail: MetricsDetail::App,
             values: ["target", "port", "route", "probe"].map(|label| (label, BTreeSet::new())).into(),
         };
-        // The empty name stands for requests that no route claimed.
+        // The empty name stands for requests that matched no route.
         live.add("route", "");
         ["route", "target"].into_iter().for_each(|label| live.add(label, OTHER));
         for generation in running {
@@ -102,8 +102,7 @@ impl LiveLabels {
     }
 }
 
-/// Whether something that belongs to no app still exists, as this node sees it. Only the leader reports on balancers
-/// and peers. PURE.
+/// Whether a series that belongs to no app should be kept. Only the leader exports series for balancers and peers. PURE.
 pub(super) fn is_live(fleet: &Fleet, is_leader: bool, key: &Key) -> bool {
     key.labels().all(|label| match label.key() {
         "balancer" => is_leader && fleet.balancers.contains_key(label.value()),
@@ -172,9 +171,9 @@ mod tests {
         ] {
             assert_eq!(live.is_live(&key("x", labels)), expected, "{labels:?}");
         }
-        assert!(!live.is_live(&key(REPLICAS_WANTED, &[])), "nobody scaled it");
+        assert!(!live.is_live(&key(REPLICAS_WANTED, &[])), "the app is not scaled");
         let durations = key("flotilla_route_request_duration_seconds", &[("route", "api")]);
-        assert!(!live.is_live(&durations), "it does not ask for them");
+        assert!(!live.is_live(&durations), "the app has not enabled per-route metrics");
         let detailed = LiveLabels { detail: MetricsDetail::Target, ..live };
         assert!(detailed.is_live(&durations));
         let removed = LiveLabels::for_app(&log.fleet, "mail", &[]);

@@ -1,4 +1,4 @@
-//! What the process and its threads use. It is read when the metrics are.
+//! Resource usage of the process and its runtimes, collected at scrape time.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use super::Registry;
 const CPU: &str = "process_cpu_seconds_total";
 const BUSY: &str = "flotilla_runtime_busy_seconds_total";
 
-/// Sets the metrics of the process, which have the names that they have in every program.
+/// Sets the standard Prometheus `process_*` metrics, the runtime metrics and the series count.
 pub(super) fn observe(registry: &Registry, proxy: &Proxy) {
     let process = collector::collect();
     if let Some(seconds) = process.cpu_seconds_total {
@@ -41,7 +41,7 @@ pub(super) fn observe(registry: &Registry, proxy: &Proxy) {
     gauge!("flotilla_metrics_series").set(registry.len() as f64);
 }
 
-/// Sets the metrics of the threads of one kind, which may have a runtime each.
+/// Sets the metrics of one group of threads, which may have one runtime each.
 #[allow(clippy::cast_precision_loss, reason = "a gauge is a float; there are few threads and tasks")]
 fn observe_runtimes(registry: &Registry, name: &'static str, runtimes: &[RuntimeMetrics]) {
     let threads: usize = runtimes.iter().map(RuntimeMetrics::num_workers).sum();

@@ -1,7 +1,7 @@
-//! All series of the process, and the text that Prometheus reads. Series of things that are gone can be forgotten.
+//! The metrics registry: stores all series of the process, renders them for Prometheus, and can remove stale ones.
 //!
-//! Code that counts often holds a handle, and touches nothing but a number. A series with a handle is never
-//! forgotten: what is counted there would be lost.
+//! Hot paths hold a handle to a series and only update an atomic. A series that has a handle is never removed, because
+//! later updates would be lost.
 
 use std::{
     collections::BTreeMap,
@@ -24,7 +24,7 @@ use super::MetricReading;
 /// Function that returns the upper bounds of a histogram's buckets for its name.
 pub(super) type BoundsFn = fn(&str) -> &'static [f64];
 
-/// Value of the labels `route` and `target` of series that stand for many.
+/// The value of the `route` and `target` labels in series that aggregate everything beyond the series limit.
 pub(super) const OTHER: &str = "__other__";
 
 #[derive(Clone)]
@@ -32,30 +32,30 @@ pub(crate) struct Registry(Arc<Inner>);
 
 struct Inner {
     bounds: BoundsFn,
-    /// Number of series from which on new details of apps are counted together.
+    /// The series limit. Once it is reached, new per-route and per-target series are aggregated.
     max: usize,
-    /// When counting began.
+    /// When the registry was created, which is the start time of all cumulative metrics.
     since: SystemTime,
-    /// Number of series as Prometheus counts them: a histogram has one for each line.
+    /// Number of series as Prometheus counts them: a histogram has one per bucket, plus its sum and count.
     count: AtomicUsize,
     /// Series by the value of their label `app`; those without that label are under the empty name.
     groups: RwLock<BTreeMap<String, Arc<Mutex<Group>>>>,
     descriptions: Mutex<BTreeMap<String, SharedString>>,
 }
 
-#[allow(clippy::mutable_key_type, reason = "the order of keys does not depend on the hash that they keep")]
+#[allow(clippy::mutable_key_type, reason = "the order of keys does not depend on their cached hash")]
 type Group = BTreeMap<Key, Value>;
 
 enum Value {
     Counter(Arc<AtomicU64>),
-    /// A counter of parts of a unit, as the bits of an `f64`, which somebody else counts.
+    /// A fractional counter whose total is maintained elsewhere, stored as the bits of an `f64`.
     FloatCounter(Arc<AtomicU64>),
     Gauge(Arc<AtomicU64>),
     Histogram(Arc<Buckets>),
 }
 
 impl Registry {
-    /// `max`: number of series from which on new details of apps are counted together.
+    /// Creates an empty registry. Once it has `max` series, new per-route and per-target series are aggregated.
     pub(super) fn new(bounds: BoundsFn, max: usize) -> Self {
         let (groups, descriptions) = (RwLock::default(), Mutex::default());
         let (since, count) = (samples::now(), AtomicUsize::new(0));
@@ -66,7 +66,7 @@ impl Registry {
         self.0.count.load(Relaxed)
     }
 
-    /// Sets a counter that somebody else counts.
+    /// Sets the value of a counter whose total is maintained elsewhere.
     pub(super) fn set_total(&self, key: &Key, total: f64) {
         let bits = self.get_or_create(
             key,
@@ -79,8 +79,8 @@ impl Registry {
         bits.into_iter().for_each(|bits| bits.store(total.to_bits(), Relaxed));
     }
 
-    /// Forgets series of an app, or of no app if the name is empty, that `is_there` says are gone and that nobody
-    /// holds. Returns whether any are left that are gone but held.
+    /// Removes the series of `app` for which `is_live` is false and that have no handle. An empty `app` selects the
+    /// series without that label. Returns whether stale series remain because they still have a handle.
     pub(super) fn remove_stale(&self, app: &str, is_live: impl Fn(&Key) -> bool) -> bool {
         let group = self.0.groups.read().unwrap_or_else(PoisonError::into_inner).get(app).cloned();
         let Some(group) = group else { return false };
@@ -113,7 +113,7 @@ impl Registry {
         has_stale_in_use
     }
 
-    /// All counters and gauges with these names.
+    /// Returns all counters and gauges with these names.
     #[allow(clippy::cast_precision_loss, reason = "counts stay far below 2^53")]
     pub(super) fn read(&self, names: &[&str]) -> Vec<MetricReading> {
         let groups: Vec<_> =
@@ -133,7 +133,7 @@ impl Registry {
         found
     }
 
-    /// All series in the text format of Prometheus, one family after the other.
+    /// Renders all series in the Prometheus text format, grouped by family.
     pub(super) fn render(&self) -> String {
         let groups: Vec<_> =
             self.0.groups.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect();
@@ -184,7 +184,7 @@ impl Registry {
         }
         debug_assert!(
             !key.name().starts_with("flotilla_") || super::families::is_documented(key),
-            "{key} is not what metrics/families.rs says of it"
+            "{key} does not match its description in metrics/families.rs"
         );
         let is_detail = super::families::required_detail(key.name()) > MetricsDetail::App;
         let key = if is_detail && self.len() >= self.0.max { overflow_key(key) } else { key.to_retained() };
@@ -244,7 +244,7 @@ impl Recorder for Registry {
 }
 
 impl Value {
-    /// Whether somebody besides this table has a handle.
+    /// Whether a handle to this series exists outside the registry.
     fn is_in_use(&self) -> bool {
         match self {
             Self::Counter(number) | Self::FloatCounter(number) | Self::Gauge(number) => {
@@ -262,11 +262,11 @@ impl Value {
         }
     }
 
-    /// Number of lines that it has on the page, each of which is a series to Prometheus.
+    /// Number of lines in the text format, each of which is a series to Prometheus.
     fn series_count(&self) -> usize {
         match self {
             Self::Counter(_) | Self::FloatCounter(_) | Self::Gauge(_) => 1,
-            // With the sum and the count.
+            // The buckets, plus the sum and the count.
             Self::Histogram(buckets) => buckets.counts.len() + 2,
         }
     }
@@ -282,7 +282,7 @@ impl Value {
     }
 }
 
-/// The series that stands for all routes and targets which came too late to have one of their own.
+/// Returns the key of the series that aggregates all routes and targets beyond the series limit.
 fn overflow_key(key: &Key) -> Key {
     let label = |label: &Label| {
         let is_detail = matches!(label.key(), "route" | "target");
@@ -291,7 +291,7 @@ fn overflow_key(key: &Key) -> Key {
     Key::from_parts(key.name().to_owned(), key.labels().map(label).collect::<Vec<_>>())
 }
 
-/// Text that stays on its line.
+/// Escapes backslashes and newlines for the Prometheus text format.
 fn escape(text: &str) -> String {
     text.replace('\\', "\\\\").replace('\n', "\\n")
 }
@@ -353,7 +353,7 @@ impl HistogramFn for Buckets {
         self.record_many(value, 1);
     }
 
-    #[allow(clippy::cast_precision_loss, reason = "samples of one moment stay far below 2^53")]
+    #[allow(clippy::cast_precision_loss, reason = "the size of one batch stays far below 2^53")]
     fn record_many(&self, value: f64, count: usize) {
         let bucket = self.bounds.partition_point(|bound| *bound < value);
         self.counts[bucket].fetch_add(count as u64, Relaxed);
@@ -410,7 +410,7 @@ mod tests {
         let count = || with_local_recorder(&registry, || counter!("requests_total", "app" => "web"));
         let handle = count();
         handle.increment(5);
-        assert!(registry.remove_stale("web", |_| false), "somebody holds it");
+        assert!(registry.remove_stale("web", |_| false), "a handle still exists");
         assert_eq!(lines(&registry)[1], "requests_total{app=\"web\"} 5");
         drop(handle);
         assert!(!registry.remove_stale("web", |_| true));

@@ -1,4 +1,4 @@
-//! Metrics of rollouts: how they stand and how they ended.
+//! Metrics for the phases and outcomes of rollouts.
 
 use std::{
     collections::BTreeSet,
@@ -11,15 +11,16 @@ use flotilla_spec::AppName;
 use metrics::{counter, gauge, histogram};
 
 pub(super) const DURATION: &str = "flotilla_rollout_duration_seconds";
-/// Bounds of the histogram in seconds; a bake alone takes ten.
+/// Bucket bounds of the rollout duration, in seconds. A bake alone takes ten.
 pub(super) const DURATION_BUCKETS: [f64; 10] =
     [1.0, 5.0, 15.0, 30.0, 60.0, 120.0, 300.0, 600.0, 1_800.0, 3_600.0];
 pub(super) const PHASES: [&str; 5] = ["preparing", "shifting", "monitoring", "paused", "rolling_back"];
 
-/// Apps that were seen rolling out. The others have no series, so that 10,000 of them cost nothing.
+/// The apps for which this node has observed a rollout in progress. Other apps have no rollout series, so 10,000 of
+/// them cost nothing.
 pub(crate) type TrackedRollouts = Mutex<BTreeSet<AppName>>;
 
-/// Sets the gauges; called when the metrics are read.
+/// Sets the rollout gauges at scrape time.
 #[allow(clippy::cast_precision_loss, reason = "a gauge is a float; times stay far below 2^53")]
 pub(super) fn observe(fleet: &Fleet, tracked: &TrackedRollouts) {
     let mut tracked = tracked.lock().unwrap_or_else(PoisonError::into_inner);
@@ -60,7 +61,7 @@ fn phase(rollout: &Rollout) -> Option<&'static str> {
     }
 }
 
-/// How a rollout ends when a transition is committed.
+/// The outcome of a rollout, to be recorded once the change that causes it is committed.
 pub(crate) struct RolloutOutcome {
     app: AppName,
     result: &'static str,
@@ -73,7 +74,7 @@ impl RolloutOutcome {
         let rollout = |app: &AppName, generation| fleet.rollouts.get(&(app.clone(), generation));
         let (app, generation, result) = match transition {
             Transition::Complete { app, generation } => (app, generation, "completed"),
-            // A rollback with a generation to return to is not an end: the rollout goes on, backwards.
+            // A rollback to a previous generation does not end the rollout: it continues in reverse.
             Transition::RollBack { app, generation, .. } if rollout(app, *generation)?.from.is_none() => {
                 (app, generation, "failed")
             }
@@ -99,7 +100,7 @@ impl RolloutOutcome {
         Some(Self { app: app.clone(), result, duration: now.since(started) })
     }
 
-    /// Rollouts that a user's change would end, unless it asks for what is wanted already.
+    /// Returns the rollouts that a user's change would supersede, unless the change turns out to be a no-op.
     pub(crate) fn superseded(fleet: &Fleet, change: &Change, now: Timestamp) -> Vec<SupersededRollout> {
         let apps: Vec<&AppName> = match change {
             Change::ApplyApps { apps } => apps.iter().map(|app| &app.spec.name).collect(),
@@ -151,14 +152,14 @@ impl RolloutOutcome {
     }
 }
 
-/// A rollout that a proposed change would supersede. Whether it did is known once the change was applied.
+/// A rollout that a proposed change may supersede. Whether it did is known only after the change is applied.
 pub(crate) struct SupersededRollout {
     generation: GenerationId,
     outcome: RolloutOutcome,
 }
 
 impl SupersededRollout {
-    /// Counts the rollout if it was superseded. `fleet` has the change applied.
+    /// Counts the rollout if it was superseded. `fleet` is the state after the change was applied.
     pub(crate) fn record_if_superseded(self, fleet: &Fleet) {
         if self.is_confirmed(fleet) {
             self.outcome.record();
@@ -187,7 +188,7 @@ mod tests {
             Change::ApplyApps { apps: vec![ApplyApp { spec, if_version: None, placed: vec![NodeId(1)] }] }
         };
         let delete = || Change::DeleteApp { app: app("web"), if_version: None };
-        // The cases: a change; the number of rollouts that it seems to supersede; the number that it does.
+        // The cases: a change; the number of rollouts that it may supersede; the number that it does supersede.
         for (change, predicted, actual) in [
             (apply("web", "80"), 0, 0),
             (apply("web", "80"), 1, 0),

@@ -1,5 +1,5 @@
-//! How a node returns to its cluster: with its store, for a while without it, under a new id if the store is outdated,
-//! damaged or has diverged, and as the first member of a recovered cluster.
+//! Restart and recovery: a node resumes with its store, runs without it for a while, rejoins under a new id if the
+//! store is outdated, damaged or diverged, or becomes the first member of a recovered cluster.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -22,21 +22,21 @@ use crate::{
     server::error::ApiError,
 };
 
-/// Time between two attempts to open a store that cannot be opened.
+/// Delay between two attempts to open the store.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(2);
-/// How long Raft may take to let go of a store that has failed.
+/// How long Raft may take to shut down and release a failed store.
 const RAFT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What became of an attempt to open the store.
+/// The result of an attempt to open the store.
 pub(super) enum StoreOpenResult {
     Open(Box<OpenedStore>),
-    /// The store has forgotten something, and members at these addresses take the node back as a new one.
+    /// The store has lost data, but the node can rejoin under a new id through the members at these addresses.
     NeedsRejoin(OpenError, Vec<String>),
     Failed(OpenError),
 }
 
 impl Node {
-    /// Begins to open the store, on a task of its own: a disk that hangs must not keep the node from ending.
+    /// Starts opening the store in a separate task, so that a hung disk cannot block shutdown.
     pub(super) fn open_store(&mut self, identity: Identity, delay: Duration) {
         let config = self.shared.config.clone();
         let serving = self.serving.borrow().clone();
@@ -61,7 +61,7 @@ impl Node {
         });
     }
 
-    /// Takes part again, if the store is there and nothing that the node acknowledged is missing in it.
+    /// Resumes Raft membership if the store has opened and contains everything that the node has acknowledged.
     pub(super) async fn resume_membership(
         &mut self,
         result: Result<StoreOpenResult, JoinError>,
@@ -88,7 +88,7 @@ impl Node {
                 None => return Err(err),
             },
         };
-        // A node without a store reports to the leader, which would take it for a duplicate of this one.
+        // Stop the storeless replica first: it reports to the leader, which would treat it as a duplicate of the new one.
         self.stop_replica().await;
         security::track_fleet(&replica, &config);
         let transport = poll::GrpcTransport { replica: &replica, seeds: &config.join };
@@ -107,7 +107,7 @@ impl Node {
                 let is_same_cluster = destination.cluster.id == identity.cluster;
                 anyhow::ensure!(
                     !(is_same_cluster && self.upgrades.is_taking_over),
-                    "the store lacks what the previous process had"
+                    "the store is missing entries that the old process had"
                 );
                 drop(proposer);
                 self.abandon_store(replica, destination).await
@@ -120,7 +120,7 @@ impl Node {
         self.serving.borrow().as_ref().map(|serving| serving.desired.borrow().identity.clone())
     }
 
-    /// Serves on without a store that cannot be opened now, and tries again.
+    /// Keeps serving without the store, which cannot be opened now, and schedules another attempt.
     async fn run_without_store(&mut self, err: OpenError) -> anyhow::Result<()> {
         let is_recoverable = match &err {
             OpenError::Io(_) | OpenError::NoSpace { .. } | OpenError::Lost { .. } => {
@@ -134,15 +134,16 @@ impl Node {
         };
         let serving = self.serving.borrow().clone().filter(|_| is_recoverable);
         let Some(serving) = serving else {
-            return Err(err)
-                .with_context(|| format!("open {}", data_dir::describe(&self.shared.config.data_dir)));
+            return Err(err).with_context(|| {
+                format!("failed to open {}", data_dir::describe(&self.shared.config.data_dir))
+            });
         };
         let reason = err.to_string();
         let previous_error = self.replica.borrow().as_ref().and_then(|replica| replica.store_error.clone());
         if previous_error.is_none() {
             error!(
                 error = reason,
-                "the store cannot be opened: the node serves on, takes no changes, and tries again"
+                "the store cannot be opened: the node keeps serving, accepts no changes, and retries"
             );
         }
         let served = serving.desired.borrow().clone();
@@ -154,8 +155,8 @@ impl Node {
         self.start_member_tasks(replica, proposer).await
     }
 
-    /// Handles the end of a task that works on the replica. If the store has failed, traffic goes on without it; any
-    /// other error is returned.
+    /// Handles the exit of a task that uses the replica. If the store has failed, the node keeps serving without it;
+    /// any other error is returned.
     pub(super) async fn handle_member_task_exit(&mut self, ended: anyhow::Result<()>) -> anyhow::Result<()> {
         let Err(err) = ended else { return Ok(()) };
         let replica = self.replica.borrow().clone();
@@ -163,7 +164,7 @@ impl Node {
         self.run_without_store(OpenError::Io(io::Error::other(&*reason))).await
     }
 
-    /// Ends everything that works on the replica, and Raft. Traffic goes on.
+    /// Stops Raft and all tasks that use the replica. Traffic continues.
     pub(super) async fn stop_replica(&mut self) {
         let Some(mut member_tasks) = self.member_tasks.take() else { return };
         member_tasks.stop.cancel();
@@ -173,7 +174,7 @@ impl Node {
         match timeout(RAFT_SHUTDOWN_TIMEOUT, replica.raft.shutdown()).await {
             Ok(Ok(())) => {}
             Ok(Err(err)) => warn!(error = %err, "Raft did not stop cleanly"),
-            Err(_) => warn!("Raft waits for the disk"),
+            Err(_) => warn!("timed out stopping Raft: it is blocked on the disk"),
         }
     }
 
@@ -190,15 +191,15 @@ impl Node {
         Ok(())
     }
 
-    /// Makes this node the first of a new cluster that begins with what the node has. Its traffic goes on meanwhile.
+    /// Forces a new cluster from this node's state, with this node as its first member. Traffic continues meanwhile.
     pub(super) async fn recover(&mut self) -> anyhow::Result<Result<Identity, ApiError>> {
         let Some(old) = self.end_membership().await? else { return Ok(Err(ApiError::NoCluster)) };
         let config = self.shared.config.clone();
         let cluster = ClusterId(format!("{:032x}", rand::random::<u128>()));
         let (address, store) = (&config.cluster_advertise, config.store_options());
         let recovered = Store::recover(&config.data_dir, store, cluster, address, old.now()).await;
-        // Decided or not, what is there now is a store.
-        Store::finish_recovery(&config.data_dir).context("end the recovery")?;
+        // Whether or not the recovery took effect, this leaves a complete store.
+        Store::finish_recovery(&config.data_dir).context("failed to finish the recovery")?;
         match Store::open(&config.data_dir, config.store_options()).await {
             Ok(opened) => self.start_replica(opened).await?,
             Err(err) => self.run_without_store(err).await?,
@@ -207,8 +208,8 @@ impl Node {
             Ok(identity) => identity,
             Err(err) => return Ok(Err(ApiError::RecoveryFailed(err.to_string()))),
         };
-        warn!(was = %old.identity.cluster, is = %identity.cluster, name = identity.cluster_name, "cluster founded anew");
-        let replica = self.replica.borrow().clone().context("a member has a replica")?;
+        warn!(was = %old.identity.cluster, is = %identity.cluster, name = identity.cluster_name, "cluster recovered under a new id");
+        let replica = self.replica.borrow().clone().context("no replica after the recovery")?;
         let (mut metrics, mut fleet) = (replica.raft.metrics(), replica.fleet.clone());
         let elected = async {
             metrics.wait_for(|metrics| metrics.state == ServerState::Leader).await.ok()?;
@@ -233,7 +234,7 @@ impl Node {
                 error!(%cluster, "the store has diverged from the cluster; rejoining under a new id")
             }
             (false, true) => {
-                warn!(%cluster, "the store is outdated, or an operator gave it up; rejoining under a new id")
+                warn!(%cluster, "the store is outdated, or an operator discarded it; rejoining under a new id")
             }
             (false, false) => {
                 warn!(%cluster, "the cluster was recovered on another node; joining it under a new id")
@@ -244,7 +245,8 @@ impl Node {
         self.begin_rejoin(&identity, destination).await
     }
 
-    /// If the disk cannot record the rejoin, the node serves on, and checks its store again when that opens.
+    /// Records the rejoin on disk and starts it. If that write fails, the node keeps serving, and checks its store
+    /// again when it reopens.
     async fn begin_rejoin(&mut self, identity: &Identity, destination: Destination) -> anyhow::Result<()> {
         match Rejoin::begin(&self.shared.config.data_dir, identity, destination) {
             Ok(rejoin) => self.rejoin_with_new_id(rejoin).await,
@@ -252,15 +254,15 @@ impl Node {
         }
     }
 
-    /// Ends the membership, and returns the replica when its store is closed. `None`: there was no membership.
+    /// Ends the membership, and returns the replica once its store is closed; `None` if the node was not a member.
     async fn end_membership(&mut self) -> anyhow::Result<Option<Arc<Replica>>> {
         if self.member_tasks.is_none() {
             return Ok(None);
         }
-        // It may be trying to open the store again.
+        // A task may be trying to reopen the store.
         self.opening.shutdown().await;
         self.stop_replica().await;
-        let replica = self.replica.borrow().clone().context("a member has a replica")?;
+        let replica = self.replica.borrow().clone().context("the node is a member but has no replica")?;
         replica.clone().close().await?;
         Ok(Some(replica))
     }

@@ -34,7 +34,7 @@ const NEW_STORE_BYTES: u64 = 4 << 20;
 struct LocalState {
     /// `None` if the node has no store.
     identity: Option<Identity>,
-    /// A rejoin that was begun and has not finished.
+    /// A rejoin that has started but not finished.
     rejoin: Option<Rejoin>,
     /// The last known good state; `None` if there is none for the node's cluster.
     last_known_good: Option<LastKnownGood>,
@@ -42,7 +42,8 @@ struct LocalState {
 }
 
 impl LocalState {
-    /// Reads the data directory, and changes nothing. `handed_over` is newer than the state in the file.
+    /// Reads the data directory without changing it. `handed_over` is the state from an upgrade, which is newer than
+    /// the state in the file.
     fn read(config: &Config, handed_over: Option<LastKnownGood>) -> anyhow::Result<Self> {
         let (last_known_good_file, stored) = LastKnownGoodFile::open(&config.data_dir);
         let last_known_good = handed_over.or(stored);
@@ -53,7 +54,8 @@ impl LocalState {
                 Some(last_known_good.identity.clone())
             }
             (Err(err), _) => {
-                return Err(err).with_context(|| format!("read {}", data_dir::describe(&config.data_dir)));
+                return Err(err)
+                    .with_context(|| format!("failed to read {}", data_dir::describe(&config.data_dir)));
             }
         };
         // A directory that cannot be read is reported by `data_dir::prepare`, with the setting that names it.
@@ -71,7 +73,7 @@ impl LocalState {
 }
 
 impl Node {
-    /// Starts a node. `predecessor` is the process that it takes over from, if this is an upgrade.
+    /// Starts a node. `old_process` is the process that it takes over from, if this is an upgrade.
     pub(super) async fn start(
         config: Config,
         proxy: Proxy,
@@ -113,7 +115,8 @@ impl Node {
         }
     }
 
-    /// Step 1. It precedes every agent of the process, which could not decrypt certificates and secrets otherwise.
+    /// Restores the local state (step 1 of the start sequence). It must run before any agent, which could not decrypt
+    /// certificates and secrets otherwise.
     fn restore(&self, handed_over: Option<LastKnownGood>) -> anyhow::Result<LocalState> {
         let config = &self.shared.config;
         let state = LocalState::read(config, handed_over)?;
@@ -123,7 +126,7 @@ impl Node {
         }
         match security::stateless_reset_secret(&config.data_dir) {
             Ok(secret) => self.shared.proxy.set_reset_secret(secret),
-            // Such a node may still serve.
+            // A node that cannot store its key can still serve.
             Err(error) => warn!(error = format!("{error:#}"), "failed to store the node key"),
         }
         peer::set_source_ip(config.cluster_listen.ip());
@@ -148,27 +151,28 @@ impl Node {
         Ok(())
     }
 
-    /// Runs all steps.
+    /// Runs the whole start sequence.
     async fn open(&mut self, handed_over: Option<LastKnownGood>) -> anyhow::Result<()> {
         let (shared, config, stop) = (self.shared.clone(), self.shared.config.clone(), self.stop.clone());
         let is_upgrade = handed_over.is_some();
-        Store::finish_recovery(&config.data_dir).context("end a recovery that was begun")?;
+        Store::finish_recovery(&config.data_dir).context("failed to finish an interrupted recovery")?;
         let state = self.restore(handed_over)?;
         shared.was_member.store(state.is_member(), Ordering::Relaxed);
         let LocalState { identity, rejoin, last_known_good, last_known_good_file } = state;
         self.last_known_good_file = Some(last_known_good_file);
         // Bound first: a node whose own ports are taken must not take traffic and then exit.
         let (listener, is_open) = sockets::listen(config.cluster_listen).await.with_context(|| {
-            format!("listen on {} for the cluster ([cluster] listen)", config.cluster_listen)
+            format!("failed to listen on {} for the cluster ([cluster] listen)", config.cluster_listen)
         })?;
-        let (admin_listener, admin_is_open) = sockets::listen(config.admin_listen)
-            .await
-            .with_context(|| format!("listen on {} for admin ([admin] listen)", config.admin_listen))?;
+        let (admin_listener, admin_is_open) =
+            sockets::listen(config.admin_listen).await.with_context(|| {
+                format!("failed to listen on {} for admin ([admin] listen)", config.admin_listen)
+            })?;
 
         let is_hot_restart = is_upgrade && last_known_good.is_some();
         if let Some(last_known_good) = last_known_good {
             Store::ensure_unlocked(&config.data_dir)?;
-            info!(index = last_known_good.fleet.index, "serves what it served last");
+            info!(index = last_known_good.fleet.index, "serving the last known good state");
             self.start_agent(last_known_good);
         }
 
@@ -182,7 +186,7 @@ impl Node {
             self.tasks.spawn(join::until_joined(shared.clone(), stop.clone()));
         } else {
             info!(
-                "waiting for a cluster: run `flotilla cluster init` to make one, or `flotilla cluster join ADDRESS` to enter that of another node"
+                "waiting for a cluster: run `flotilla cluster init` to create one, or `flotilla cluster join ADDRESS` to join an existing one"
             );
         }
 

@@ -1,7 +1,8 @@
-//! Tells systemd that the node serves and that it is alive, if systemd listens (sd_notify(3)).
+//! Sends readiness and watchdog notifications to systemd (sd_notify(3)).
 //!
-//! The main process of the service is always the first one, see `upgrade::supervisor`. Systemd neither waits for the end of a
-//! process that it did not start nor notices it, so `MAINPID=` would end a node that was upgraded without a drain.
+//! The main process of the service is always the first one, see `upgrade::supervisor`. systemd neither waits for nor
+//! notices the exit of a process that it did not start, so with `MAINPID=` an upgraded node would be stopped without a
+//! drain.
 
 use std::{
     os::{
@@ -16,19 +17,19 @@ use tracing::warn;
 
 use super::NodeContext;
 
-/// How long systemd waits at most for apps that this node served before. One that takes longer must not keep a machine
-/// from starting; `/readyz` goes on telling balancers about it.
+/// How long the readiness notification waits for the apps that this node served before. A slow app must not block the
+/// machine's boot; `/readyz` still reports it to balancers.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Signs of life in the time after which systemd believes a node dead.
+/// Number of watchdog pings per watchdog timeout.
 const PINGS_PER_TIMEOUT: u32 = 3;
 
-/// Whether systemd listens, because the unit has `Type=notify` or `NotifyAccess=`.
+/// Whether systemd expects notifications, because the unit has `Type=notify` or `NotifyAccess=`.
 pub(super) fn is_enabled() -> bool {
     std::env::var_os("NOTIFY_SOCKET").is_some()
 }
 
-/// Tells systemd that the node has started, once it serves what it served before, and then gives signs of life. There
-/// are none while a traffic thread stands still.
+/// Notifies systemd once the node serves its last known good state, and then pings the watchdog. No pings are sent
+/// while a worker thread is stalled.
 pub(super) async fn run(shared: NodeContext) -> anyhow::Result<()> {
     if let Ok(caught_up) = timeout(READY_TIMEOUT, shared.wait_until_caught_up()).await {
         caught_up?;
@@ -54,13 +55,13 @@ fn notify(text: &str) {
         Some(name) => SocketAddr::from_abstract_name(name),
         None => SocketAddr::from_pathname(String::from_utf8_lossy(path).as_ref()),
     };
-    // A systemd that does not read must not hold the node up.
+    // Non-blocking, so that a full socket buffer cannot stall the node.
     let sent = address.and_then(|address| {
         let socket = UnixDatagram::unbound()?;
         socket.set_nonblocking(true)?;
         socket.send_to_addr(text.as_bytes(), &address)
     });
     if let Err(err) = sent {
-        warn!(error = %err, text, "systemd was not told, and may take this node for dead");
+        warn!(error = %err, text, "failed to notify systemd; it may consider this node dead");
     }
 }

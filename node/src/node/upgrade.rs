@@ -1,14 +1,14 @@
-//! Lets another binary take this node over, on the same machine and without any client noticing.
+//! Hot restart: hands this node over to another binary on the same machine, without clients noticing.
 //!
-//! 1. The successor starts, hears what the node serves and prepares all of it, without a socket and without the
-//!    store.
-//! 2. When it is ready, this process leaves the cluster for a moment: its tasks end and its store closes. Traffic
-//!    goes on.
-//! 3. The successor gets every listening socket, opens the store, takes part in Raft, and serves. Both accept now.
-//! 4. This process finishes its sessions, and ends. Until then it enforces the successor's `client_policies`.
+//! 1. The new process starts, receives the state that the node serves and prepares all of it, without sockets and
+//!    without the store.
+//! 2. When it is ready, this process briefly leaves the cluster: its tasks stop and its store closes. Traffic continues.
+//! 3. The new process receives every listening socket, opens the store, joins Raft, and serves. Both processes accept
+//!    connections now.
+//! 4. This process drains its sessions and exits. Until then it enforces the new process's `client_policies`.
 //!
-//! Whatever goes wrong before the fourth step ends the successor, and this process takes its store back: only one of
-//! them ever has the store, and only one is a member. How a node is asked for an upgrade is in `door`.
+//! Any failure before step 4 kills the new process, and this process reopens its store. So only one of the two ever has
+//! the store, and only one is a member. Upgrade requests arrive through `control_socket`.
 
 use std::{
     ffi::OsString,
@@ -46,32 +46,32 @@ mod program;
 mod protocol;
 pub(crate) mod supervisor;
 
-/// Argument that tells a program to take over. A program that does not know it says so, and ends.
+/// The flag that makes a binary take over a running node. A binary that does not support it prints an error and exits.
 pub(crate) const TAKE_OVER_FLAG: &str = "--take-over";
 
-/// How long a program may take to say that it is one that can take over.
+/// How long the new process may take to confirm that it can take over.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the successor may take to prepare what serves here.
+/// How long the new process may take to prepare the generations that this one serves.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How much longer than the successor this process waits for the preparation, so that a successor that gives up can
-/// say why.
+/// How much longer than the new process this one waits for the preparation, so that the new process can report why it
+/// timed out.
 const PREPARE_GRACE: Duration = Duration::from_secs(5);
-/// How long the successor may take to open the store and to serve. In the meantime the node is no member.
+/// How long the new process may take to open the store and start serving. The node is not a Raft member meanwhile.
 const HANDOFF_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long connections to other nodes and people may take to end.
+/// How long connections to peers and API clients may take to close.
 const STOP_TASKS_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long a process that has closed its end of the line may take to end itself.
+/// How long a process that has closed its end of the IPC channel may take to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// State of the node's upgrades.
 pub(super) struct UpgradeState {
-    /// Path by which the program was started, with its symbolic links. It may lead to another file by now.
+    /// The path by which the binary was started, with symbolic links unresolved. It may point to another file by now.
     program: PathBuf,
-    /// The process that stays as long as the node lives, whatever process serves.
+    /// The node's first process, which stays for the node's lifetime regardless of which process serves.
     supervisor: Pid,
     is_in_progress: bool,
-    /// Whether this process takes over from another one, which gets the store back if this one cannot use it.
+    /// Whether this process is taking over from another one, which reopens the store if this one cannot use it.
     pub(super) is_taking_over: bool,
     events: mpsc::Sender<UpgradeEvent>,
     incoming: mpsc::Receiver<UpgradeEvent>,
@@ -79,7 +79,7 @@ pub(super) struct UpgradeState {
 
 pub(super) enum UpgradeEvent {
     Requested(control_socket::UpgradeRequest),
-    /// The successor is ready to take over, or the error says why there is none.
+    /// The new process is ready to take over, or has failed with this error.
     Prepared(control_socket::UpgradeRequest, Result<NewProcess, String>),
 }
 
@@ -92,7 +92,7 @@ pub(super) struct NewProcess {
 }
 
 impl UpgradeState {
-    /// `keeper` is the process that stays, if this process is a successor itself.
+    /// `supervisor` is the node's first process, or `None` if that is this one.
     pub(super) fn new(supervisor: Option<Pid>) -> Self {
         let (events, incoming) = mpsc::channel(4);
         let supervisor = supervisor.unwrap_or_else(Pid::this);
@@ -104,9 +104,9 @@ impl UpgradeState {
         self.events.clone()
     }
 
-    /// Waits for the next event. Cancel-safe: it takes an event or nothing.
+    /// Waits for the next event. Cancel-safe: no event is lost.
     pub(super) async fn next_event(&mut self) -> UpgradeEvent {
-        self.incoming.recv().await.expect("it has a sender itself")
+        self.incoming.recv().await.expect("`self` holds a sender")
     }
 
     fn hello(&self, running: &RunningState, workers: usize) -> Hello {
@@ -122,11 +122,11 @@ impl UpgradeState {
 }
 
 impl Node {
-    /// Completes a take-over: once this process serves what the previous one did, it reports that, and the previous one
-    /// stops accepting.
+    /// Completes a takeover: once this process serves everything that the old one did, it reports that, and the old
+    /// process stops accepting.
     pub(super) fn confirm_take_over(&mut self, mut old_process: OldProcess) {
         let shared = self.shared.clone();
-        self.spawn("succession", async move {
+        self.spawn("takeover", async move {
             shared.wait_until_caught_up().await?;
             let running = shared.serving.borrow().as_ref().map(|serving| serving.running.borrow().clone());
             if let Err(reason) = old_process.check_served(&running.unwrap_or_default()) {
@@ -144,22 +144,22 @@ impl Node {
         });
     }
 
-    /// Does the next step of an upgrade. Returns the successor once it serves.
+    /// Runs the next step of an upgrade. Returns the new process once it is serving.
     pub(super) async fn upgrade(&mut self, event: UpgradeEvent) -> anyhow::Result<Option<NewProcess>> {
         let (request, outcome) = match event {
             UpgradeEvent::Requested(request) if self.upgrades.is_in_progress => {
-                request.respond(Err("another upgrade is under way".to_owned()));
+                request.respond(Err("another upgrade is in progress".to_owned()));
                 return Ok(None);
             }
             UpgradeEvent::Requested(request) => match self.spawn_new_process(request.binary.as_deref()) {
                 Ok(prepare) => {
                     self.upgrades.is_in_progress = true;
                     let events = self.upgrades.events();
-                    // Nobody waits for this thread when the node ends, and the successor ends when its line closes.
+                    // This thread is not joined at shutdown; the new process exits when its IPC channel closes.
                     std::thread::Builder::new()
                         .name("successor".to_owned())
                         .spawn(move || drop(events.blocking_send(UpgradeEvent::Prepared(request, prepare()))))
-                        .context("start a thread")?;
+                        .context("failed to spawn the upgrade thread")?;
                     return Ok(None);
                 }
                 Err(reason) => (request, Err(reason)),
@@ -176,24 +176,24 @@ impl Node {
             Ok(new_process) => {
                 let sessions = self.shared.proxy.connections();
                 let pid = new_process.process.id();
-                info!(version = new_process.version, pid, sessions, "another process has taken over");
+                info!(version = new_process.version, pid, sessions, "the new process has taken over");
                 let NewProcess { version, .. } = &new_process;
                 request.respond(Ok(format!(
-                    "node {} runs {version} (process {pid}); {sessions} sessions end in the process before it",
+                    "node {} runs {version} (process {pid}); {sessions} sessions are draining in the old process",
                     self.shared.config.name
                 )));
                 Ok(Some(new_process))
             }
             Err(reason) => {
-                error!(error = reason, "not upgraded: this process goes on");
+                error!(error = reason, "upgrade failed; this process keeps running");
                 request.respond(Err(reason));
                 Ok(None)
             }
         }
     }
 
-    /// Starts the successor. This must happen on the main thread, because the process ends with the thread that
-    /// started it. Returns the rest of the preparation, which blocks until the successor is ready.
+    /// Spawns the new process. This must happen on the main thread, because the child is killed when the thread that
+    /// spawned it exits. Returns the rest of the preparation as a closure, which blocks until the new process is ready.
     fn spawn_new_process(
         &self,
         binary: Option<&Path>,
@@ -206,8 +206,8 @@ impl Node {
             .args(arguments(std::env::args_os().skip(1)))
             .stdin(Stdio::from(theirs))
             .spawn()
-            .map_err(|err| format!("start {}: {err}", program.display()))?;
-        info!(program = %program.display(), pid = process.id(), "another process prepares to take over");
+            .map_err(|err| format!("failed to start {}: {err}", program.display()))?;
+        info!(program = %program.display(), pid = process.id(), "the new process is preparing to take over");
         let serving = self.serving.borrow().clone();
         let served = serving.as_ref().map(|serving| serving.desired.borrow().clone());
         let running = serving.map(|serving| serving.running.borrow().clone()).unwrap_or_default();
@@ -220,17 +220,19 @@ impl Node {
         })
     }
 
-    /// Gives everything to the successor. After an inner error this process has its store and its tasks again.
+    /// Hands the sockets and the store over to the new process. After an inner error, this process has its store and
+    /// its tasks again.
     async fn hand_over(&mut self, new_process: NewProcess) -> anyhow::Result<Result<NewProcess, String>> {
         let started = Instant::now();
-        // Once for the successor, and once for this process, if it has to go on.
-        let (theirs, own) =
-            match sockets::duplicate_all().and_then(|theirs| Ok((theirs, sockets::duplicate_all()?))) {
-                Ok(both) => both,
-                Err(err) => {
-                    return Ok(Err(new_process.abort(&format!("duplicate the sockets of the node: {err}"))));
-                }
-            };
+        // One set of sockets for the new process, and one for this process in case it has to resume.
+        let (theirs, own) = match sockets::duplicate_all()
+            .and_then(|theirs| Ok((theirs, sockets::duplicate_all()?)))
+        {
+            Ok(both) => both,
+            Err(err) => {
+                return Ok(Err(new_process.abort(&format!("failed to duplicate the node's sockets: {err}"))));
+            }
+        };
         self.transfer_leadership().await;
         let served = self.stop_tasks().await;
         let closed = self.close_store().await;
@@ -238,17 +240,17 @@ impl Node {
             Ok(apps) => {
                 let served = served.clone();
                 let handoff = move || new_process.hand_off(served.as_ref(), apps, theirs);
-                tokio::task::spawn_blocking(handoff).await.context("wait for the successor")?
+                tokio::task::spawn_blocking(handoff).await.context("failed to wait for the new process")?
             }
             Err(err) => Err(new_process.abort(&format!("{err:#}"))),
         };
         match result {
             Ok(new_process) => {
-                info!(without_a_member = ?started.elapsed(), "the successor is the member now");
+                info!(without_a_member = ?started.elapsed(), "the new process is now the cluster member");
                 Ok(Ok(new_process))
             }
             Err(reason) => {
-                warn!(error = reason, "the successor has not taken over: back to the cluster");
+                warn!(error = reason, "the new process failed to take over; resuming cluster membership");
                 self.shared.proxy.cancel_handoff();
                 sockets::inherit(own);
                 self.resume(served).await.context("failed to resume after a failed upgrade")?;
@@ -258,8 +260,8 @@ impl Node {
         }
     }
 
-    /// Ends this node's membership for the upgrade: nothing is applied, reported or decided here any more. Traffic
-    /// goes on as it is. Returns what the node serves.
+    /// Stops this node's tasks for the upgrade, so that it no longer applies, reports or decides anything. Traffic
+    /// continues unchanged. Returns the state that the node serves.
     async fn stop_tasks(&mut self) -> Option<LastKnownGood> {
         self.opening.shutdown().await;
         self.postponed_rejoin.shutdown().await;
@@ -273,46 +275,46 @@ impl Node {
         }
         self.member_tasks = None;
         self.stop = CancellationToken::new();
-        // Its file may be older: the task that writes it has no time to finish.
+        // The state on disk may be older, because the task that writes it has had no time to finish.
         self.serving.send_replace(None).map(|serving| serving.desired.borrow().clone())
     }
 
     async fn close_store(&mut self) -> anyhow::Result<()> {
         let Some(replica) = self.replica.send_replace(None) else { return Ok(()) };
         replica.store.close();
-        replica.raft.shutdown().await.context("stop Raft")?;
+        replica.raft.shutdown().await.context("failed to stop Raft")?;
         let store = replica.store.clone();
         drop(replica);
-        timeout(HANDOFF_TIMEOUT, store.closed()).await.context("close the store")
+        timeout(HANDOFF_TIMEOUT, store.closed()).await.context("failed to close the store")
     }
 
-    /// Finishes the remaining sessions, while the successor has all new ones. Signals are for both processes. Returns
-    /// them if this process has to stay, see `keep`.
+    /// Drains the remaining sessions while the new process accepts all new ones. Stop signals apply to both processes.
+    /// Returns the signal streams if this process must stay as the supervisor.
     pub(super) async fn drain_after_upgrade(
         self,
         mut signals: StopSignals,
     ) -> anyhow::Result<Option<StopSignals>> {
         let is_supervisor = self.upgrades.supervisor == Pid::this();
         if is_supervisor {
-            supervisor::become_subreaper().context("keep the node")?;
+            supervisor::become_subreaper().context("failed to become a child subreaper")?;
         }
         let finished = self.shared.proxy.clone().shutdown(self.shared.config.drain);
         let policies = client_policies::follow(&self.shared.config.data_dir, &self.shared.proxy);
         tokio::pin!(finished, policies);
         let mut relay = supervisor::SignalRelay::default();
         while relay.count() < 2 {
-            // Cancel-safe: signals are kept, and both futures are pinned outside.
+            // Cancel-safe: no signal is lost, and both futures are pinned outside.
             tokio::select! {
                 () = &mut finished => break,
                 never = &mut policies => match never {},
                 signal = signals.recv() => relay.receive(signal),
                 () = tokio::time::sleep(supervisor::REAP_INTERVAL) => {}
             }
-            relay.flush().context("pass a signal on")?;
+            relay.flush().context("failed to forward a signal")?;
         }
         match relay.count() {
             0 | 1 => info!("the last session has ended"),
-            _ => warn!("second signal: sessions are cut"),
+            _ => warn!("received a second signal; aborting open sessions"),
         }
         if relay.count() > 0 {
             return supervisor::wait_for_children(signals, relay).await.map(|()| None);
@@ -322,13 +324,13 @@ impl Node {
 }
 
 impl NodeContext {
-    /// Waits until everything serves that this node, or the process before this one, served last.
+    /// Waits until the agent has applied the state that this node, or its old process, served last.
     pub(super) async fn wait_until_caught_up(&self) -> anyhow::Result<()> {
         if !self.was_member.load(Ordering::Relaxed) {
             return Ok(());
         }
         let serving = self.serving.clone().wait_for(Option::is_some).await?.clone();
-        let ServingState { desired, mut running } = serving.context("waited for")?;
+        let ServingState { desired, mut running } = serving.context("the agent has not started")?;
         let target_index = desired.borrow().fleet.index.max(1);
         running.wait_for(|running| running.applied >= target_index).await?;
         Ok(())
@@ -336,7 +338,7 @@ impl NodeContext {
 }
 
 impl NewProcess {
-    /// Tells the successor what there is to prepare, and waits until it has done so.
+    /// Sends the new process the state to prepare, and waits until it is ready.
     fn prepare(mut self, hello: &Hello, fleet: &[u8]) -> Result<Self, String> {
         let handshake = self
             .channel
@@ -347,8 +349,12 @@ impl NewProcess {
         match handshake {
             Ok(ChildMessage::Understands { version }) => self.version = version,
             Ok(ChildMessage::Fails { why: reason }) => return Err(self.abort(&reason)),
-            Ok(message) => return Err(self.abort(&format!("its first word is {message:?}"))),
-            Err(err) => return Err(self.abort_after_io_error(&err, "has answered")),
+            Ok(message) => {
+                return Err(
+                    self.abort(&format!("unexpected first message from the new process: {message:?}"))
+                );
+            }
+            Err(err) => return Err(self.abort_after_io_error(&err, "responded")),
         }
         let prepared = self
             .channel
@@ -357,12 +363,14 @@ impl NewProcess {
         match prepared {
             Ok(ChildMessage::Ready) => Ok(self),
             Ok(ChildMessage::Fails { why: reason }) => Err(self.abort(&reason)),
-            Ok(message) => Err(self.abort(&format!("instead of being ready it says {message:?}"))),
+            Ok(message) => {
+                Err(self.abort(&format!("expected Ready from the new process, received {message:?}")))
+            }
             Err(err) => Err(self.abort_after_io_error(&err, "was ready")),
         }
     }
 
-    /// Gives the successor the sockets and the store, and waits until it serves.
+    /// Sends the new process the sockets and the final state, and waits until it is serving.
     fn hand_off(
         mut self,
         served: Option<&LastKnownGood>,
@@ -394,25 +402,30 @@ impl NewProcess {
         match served {
             Ok(ChildMessage::Serves) => Ok(self),
             Ok(ChildMessage::Fails { why: reason }) => Err(self.abort(&reason)),
-            Ok(message) => Err(self.abort(&format!("instead of serving it says {message:?}"))),
-            Err(err) => Err(self.abort_after_io_error(&err, "served")),
+            Ok(message) => {
+                Err(self.abort(&format!("expected Serves from the new process, received {message:?}")))
+            }
+            Err(err) => Err(self.abort_after_io_error(&err, "started serving")),
         }
     }
 
-    /// Explains why the successor did not answer.
+    /// Kills the new process after an error on the IPC channel, and returns a message that explains the failure.
     fn abort_after_io_error(mut self, error: &io::Error, stage: &str) -> String {
         let program = self.program.display().to_string();
         match error.kind() {
             io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
-                self.abort(&format!("{program} was there for too long before it {stage}"))
+                self.abort(&format!("{program} timed out before it {stage}"))
             }
-            io::ErrorKind::InvalidData => self.abort(&format!("{program} is another program: {error}")),
+            io::ErrorKind::InvalidData => {
+                self.abort(&format!("{program} sent an invalid upgrade message: {error}"))
+            }
             _ => {
                 let status = self.wait_for_exit();
-                let exit_reason = status.map_or_else(|| "it hung up".to_owned(), |status| status.to_string());
+                let exit_reason =
+                    status.map_or_else(|| "connection closed".to_owned(), |status| status.to_string());
                 self.abort(&format!(
-                    "{program} ended before it {stage} ({exit_reason}): its last lines are in the log of this node. Versions before \
-                     0.2 cannot take over, and want a restart"
+                    "{program} exited before it {stage} ({exit_reason}): see this node's log for its output. Versions before \
+                     0.2 cannot take over, and need a restart"
                 ))
             }
         }
@@ -429,13 +442,13 @@ impl NewProcess {
         }
     }
 
-    /// Ends the successor, and returns the reason when it is gone for certain, with everything that it had of the
-    /// node.
+    /// Kills the new process and waits for it to exit, so that it has released the node's store and sockets. Returns
+    /// `reason`.
     fn abort(mut self, reason: &str) -> String {
-        // The process may have ended by itself.
+        // The process may have exited already.
         let _ignored = self.process.kill();
         if let Err(err) = self.process.wait() {
-            error!(error = %err, "wait for the process that should have taken over");
+            error!(error = %err, "failed to wait for the new process to exit");
         }
         reason.to_owned()
     }
@@ -446,7 +459,7 @@ fn pause() {
     std::thread::sleep(POLL_INTERVAL);
 }
 
-/// Arguments for the successor: those of this process, with [`TAKE_OVER_FLAG`] once.
+/// Returns the arguments for the new process: those of this process, with [`TAKE_OVER_FLAG`] exactly once.
 fn arguments(own: impl Iterator<Item = OsString>) -> impl Iterator<Item = OsString> {
     own.filter(|argument| argument != TAKE_OVER_FLAG).chain([TAKE_OVER_FLAG.into()])
 }

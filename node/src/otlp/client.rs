@@ -1,4 +1,4 @@
-//! The way to a receiver of OTLP: gRPC, or HTTP/1.1 with protobuf, with TLS or without.
+//! The client for an OTLP collector: gRPC, or protobuf over HTTP/1.1, with or without TLS.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use tonic::{
 
 use crate::config::{OtlpConfig, OtlpProtocol};
 
-/// Longest answer that is read, in bytes. A good one is empty, or says how much was refused.
+/// Maximum response size, in bytes. A successful response is empty, or says how much was rejected.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 pub(super) enum OtlpRequest {
@@ -31,26 +31,26 @@ pub(super) enum OtlpRequest {
     Metrics(ExportMetricsServiceRequest),
 }
 
-/// What a receiver says that it has not taken of a message; mostly nothing.
+/// The part of an export request that the collector rejected; usually nothing.
 #[derive(Debug, Default)]
 pub(super) struct PartialSuccess {
-    /// Number of spans or series.
+    /// Number of rejected spans or data points.
     pub(super) rejected: u64,
     pub(super) error_message: String,
 }
 
-/// Why a message was not taken.
+/// Why an export request failed.
 #[derive(Debug)]
 pub(super) enum ExportError {
-    /// The receiver may take the message if it is sent again later.
+    /// The request may succeed if it is retried.
     Retryable(String),
-    /// The receiver will never take the message.
+    /// The request must not be retried.
     Permanent(String),
 }
 
 pub(super) struct CollectorClient {
     config: Arc<OtlpConfig>,
-    /// Connects when it is first used, and again whenever it has to.
+    /// The gRPC channel, which connects on first use and reconnects as needed.
     channel: Channel,
 }
 
@@ -62,7 +62,7 @@ impl CollectorClient {
             let target = Arc::clone(&target);
             async move { target.receiver.connect(b"h2").await.map(TokioIo::new) }
         });
-        // What the endpoint is called matters only for the field `:authority`.
+        // The endpoint's URI is used only for the `:authority` pseudo-header.
         let endpoint = Endpoint::from_shared(format!("http://{}", config.receiver.authority()));
         let endpoint = endpoint.unwrap_or_else(|_| Endpoint::from_static("http://receiver"));
         Self { channel: endpoint.connect_with_connector_lazy(connect), config }
@@ -108,7 +108,7 @@ impl CollectorClient {
         let text = || format!("{status}: {}", String::from_utf8_lossy(&response).trim());
         match status {
             status if status.is_success() => {}
-            // OTLP 1.x, "Failures": these four, and no others, may be sent again.
+            // OTLP 1.x, "Failures": only these four status codes are retryable.
             StatusCode::TOO_MANY_REQUESTS
             | StatusCode::BAD_GATEWAY
             | StatusCode::SERVICE_UNAVAILABLE
@@ -121,10 +121,10 @@ impl CollectorClient {
                 ExportMetricsServiceResponse::decode(response).map(PartialSuccess::from)
             }
         };
-        partial.map_err(|err| ExportError::Permanent(format!("the answer is not OTLP: {err}")))
+        partial.map_err(|err| ExportError::Permanent(format!("invalid OTLP response: {err}")))
     }
 
-    /// Sends a request over a connection of its own: there is one every few seconds.
+    /// Sends a request over a new connection, which is cheap enough at one request every few seconds.
     async fn exchange(&self, path: &str, body: Vec<u8>) -> anyhow::Result<(StatusCode, Bytes)> {
         let mut request = Request::post(format!("/{path}")).body(body.into())?;
         let headers = request.headers_mut();
@@ -135,7 +135,7 @@ impl CollectorClient {
     }
 }
 
-/// Turns a gRPC status into a failure, by whether OTLP lets clients send again after its code.
+/// Classifies a gRPC status as retryable or permanent, according to the OTLP specification.
 fn classify_status(status: Status) -> ExportError {
     let message = format!("{:?}: {}", status.code(), status.message());
     match status.code() {

@@ -1,4 +1,4 @@
-//! What traces and metrics have in common. PURE.
+//! OTLP values that traces and metrics share: the resource, the scope, attributes and timestamps. PURE.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -9,7 +9,7 @@ use opentelemetry_proto::tonic::{
 
 use crate::config::Config;
 
-/// This node, as the source of all that it sends.
+/// Returns the OTLP resource that identifies this node.
 pub(super) fn resource(config: &Config) -> Resource {
     let attributes = vec![
         string_attribute("service.name", "flotilla"),
@@ -38,7 +38,7 @@ fn attribute(key: &str, value: Value) -> KeyValue {
     KeyValue { key: key.to_owned(), value: Some(AnyValue { value: Some(value) }), ..KeyValue::default() }
 }
 
-/// Nanoseconds since 1970.
+/// Nanoseconds since the Unix epoch.
 pub(super) fn unix_nanos(time: SystemTime) -> u64 {
     u64::try_from(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos()).unwrap_or(u64::MAX)
 }

@@ -1,4 +1,4 @@
-//! Metrics as OTLP has them, with the names, labels and buckets of `/metrics`. PURE.
+//! Converts metrics to OTLP, with the same names, labels and buckets as `/metrics`. PURE.
 
 use flotilla_proxy::metrics::families::{Family, Kind};
 use opentelemetry_proto::tonic::{
@@ -14,7 +14,7 @@ use opentelemetry_proto::tonic::{
 use super::common::{scope, string_attribute, unix_nanos};
 use crate::metrics::{Sample, Samples, Value};
 
-/// The messages that report all series, each with up to `max` of them.
+/// Builds the export requests for all series, with at most `max` series in each.
 pub(super) fn requests(
     resource: &Resource,
     samples: &Samples,
@@ -31,7 +31,7 @@ pub(super) fn requests(
                 capacity = max;
             }
             let (batch, rest) = series.split_at(series.len().min(capacity));
-            requests.last_mut().expect("it was added").push(metric(family, batch, times));
+            requests.last_mut().expect("a request was pushed above").push(metric(family, batch, times));
             (series, capacity) = (rest, capacity - batch.len());
         }
     }
@@ -47,7 +47,7 @@ pub(super) fn requests(
 
 #[derive(Clone, Copy)]
 struct Times {
-    /// When counting began.
+    /// The start time of cumulative metrics, in nanoseconds since the Unix epoch.
     start: u64,
     now: u64,
 }

@@ -1,5 +1,5 @@
-//! The spans of a traced request: the request itself, each choice of a target, and each attempt at one. Names and
-//! attributes are those of the semantic conventions of OpenTelemetry for HTTP, as far as they have any. PURE.
+//! Builds the spans of a traced request: one for the request, and one for each target selection and upstream attempt.
+//! Names and attributes follow the OpenTelemetry semantic conventions for HTTP where those apply. PURE.
 
 use flotilla_proxy::{
     Address,
@@ -22,7 +22,7 @@ pub(super) fn request(resource: &Resource, spans: Vec<Span>) -> ExportTraceServi
     }
 }
 
-/// The spans of one request, the request itself first.
+/// Returns the spans of one request, starting with the server span.
 pub(super) fn from_trace(trace: &Trace<'_>) -> Vec<Span> {
     let method = String::from_utf8_lossy(trace.record.method()).into_owned();
     let trace_id = decode_hex(trace.record.trace_id());
@@ -65,7 +65,7 @@ pub(super) fn from_trace(trace: &Trace<'_>) -> Vec<Span> {
     spans
 }
 
-/// Few requests have a name of their own: paths would be too many.
+/// Names a server span by method and route. Paths are not used, because their cardinality is too high.
 fn span_name(method: &str, route: &str) -> String {
     if route.is_empty() { method.to_owned() } else { format!("{method} {route}") }
 }
@@ -115,7 +115,7 @@ fn target_attributes(target: &Address, resend_count: usize, method: &str, result
     if resend_count > 0 {
         attributes.push(int_attribute("http.request.resend_count", resend_count));
     }
-    // The answer of another target was first.
+    // An empty result means that the attempt was abandoned, because another target responded first.
     attributes.push(string_attribute("flotilla.result", if result.is_empty() { "left" } else { result }));
     attributes
 }
@@ -124,12 +124,12 @@ fn status(is_error: bool) -> Option<Status> {
     is_error.then(|| Status { code: StatusCode::Error.into(), ..Status::default() })
 }
 
-/// Whether the client got a head, and not all that should have followed.
+/// Whether the client received the response head, but not the complete body.
 fn is_truncated(reason: Reason) -> bool {
     matches!(reason, Reason::TargetBroke | Reason::Idle | Reason::Cut)
 }
 
-/// The bytes of hexadecimal digits.
+/// Decodes hexadecimal digits; invalid digits count as 0.
 fn decode_hex(digits: &[u8]) -> Vec<u8> {
     let digit =
         |digit: u8| char::from(digit).to_digit(16).and_then(|digit| u8::try_from(digit).ok()).unwrap_or(0);

@@ -1,32 +1,32 @@
-//! Which connection to a peer a call takes, and how long a large one may be on its way.
+//! Selects the connection to a peer for each class of call, and the transfer timeout for large messages.
 //!
-//! A connection carries 64 calls at once, and its bytes in order. A heartbeat that waits behind other calls or bytes
-//! makes a healthy node look dead, so nothing large or long shares its connection.
+//! A connection carries at most 64 concurrent calls, and delivers bytes in order. A heartbeat that is queued behind
+//! other calls or data makes a healthy node look dead, so large and long-lived calls use separate connections.
 
 use std::time::Duration;
 
-/// Largest message that travels with heartbeats: about what TCP sends before it waits for an answer (RFC 6928).
+/// Maximum size of a message that shares the heartbeat connection: about TCP's initial congestion window (RFC 6928).
 const SMALL_BYTES_MAX: usize = 16 << 10;
-/// The slowest link that members are waited for on. A transfer that is slower is given up, and begun again.
+/// The minimum supported bandwidth between members. A slower transfer times out and is restarted.
 const BYTES_PER_SECOND_MIN: u64 = 32 << 10;
-/// Connections to one peer over which watches are spread. A watch that draws a full one waits.
+/// Number of connections per peer over which watches are spread at random. A watch that picks a full one waits.
 const WATCH_CHANNELS: u8 = 8;
 
-/// One connection to a peer. It is made when it is first used.
+/// Identifies one of the connections to a peer. Each is opened on first use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum PeerChannel {
-    /// Small messages of members: heartbeats, votes, most entries and reports.
+    /// Small messages between members: heartbeats, votes, and most log entries and reports.
     Control,
-    /// Large messages of members, and snapshots.
+    /// Large messages between members, and snapshots.
     Bulk,
-    /// Calls of users that are passed on, and end by themselves.
+    /// Forwarded user calls that complete on their own.
     Forwarded,
-    /// Calls of users that are passed on, and last as long as the user likes.
+    /// Forwarded user streams, which stay open until the user cancels them.
     Watch(u8),
 }
 
 impl PeerChannel {
-    /// The lane for a member's message of this size.
+    /// Returns the connection for a message of this size between members.
     pub(crate) fn for_bytes(bytes: usize) -> Self {
         if bytes <= SMALL_BYTES_MAX { Self::Control } else { Self::Bulk }
     }
@@ -36,7 +36,7 @@ impl PeerChannel {
     }
 }
 
-/// How long so many bytes may be on their way, on top of the time that their receiver has to answer.
+/// Returns the time allowed for transferring `bytes`, in addition to the receiver's response timeout.
 pub(crate) fn transfer_time(bytes: u64) -> Duration {
     Duration::from_millis(bytes.saturating_mul(1_000) / BYTES_PER_SECOND_MIN)
 }

@@ -1,8 +1,9 @@
-//! openraft's network, over the connections of [`Peers`].
+//! openraft's network layer, implemented over the connections of [`Peers`].
 //!
-//! openraft 0.9 gives every append the time of one heartbeat, then drops it and sends it again. Entries that take longer
-//! to cross the link or to be read would never arrive, and nothing behind them. So large entries travel as a
-//! [`InflightAppend`], which outlives the call. Until it is answered, openraft's calls for these entries are heartbeats.
+//! openraft 0.9 times out every append after one heartbeat interval, and then sends it again. Entries that take longer
+//! to transfer or to read would never arrive, and would block all later ones. So large entries are sent as an
+//! [`InflightAppend`], which outlives the call. Until it completes, openraft's retries for these entries are sent as
+//! heartbeats.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -41,11 +42,11 @@ const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
 type AppendRequest = AppendEntriesRequest<TypeConfig>;
 type AppendResponse = AppendEntriesResponse<NodeId>;
 
-/// Makes openraft's connections; see [`Peers`] for where they lead.
+/// Creates openraft's connections; [`Peers`] resolves their addresses.
 #[derive(Clone)]
 pub(crate) struct Network {
     pub(crate) peers: Arc<Peers>,
-    /// First pause before an unreachable peer is tried again; doubles up to eight times it.
+    /// The initial backoff before an unreachable peer is retried. It doubles up to eight times this value.
     pub(crate) retry: Duration,
 }
 
@@ -72,10 +73,10 @@ pub(crate) struct PeerConnection {
     inflight: Option<InflightAppend>,
 }
 
-/// Entries that are on their way to the peer. Dropping this gives them up.
+/// A large append that is being sent to the peer in the background. Dropping it cancels the request.
 struct InflightAppend {
     vote: Vote<NodeId>,
-    /// The entry before the first one.
+    /// The log entry that precedes the first one sent.
     prev_log_id: LogId,
     last_log_id: LogId,
     task: JoinSet<Result<AppendResponse, Unreachable>>,
@@ -84,15 +85,16 @@ struct InflightAppend {
 type RpcError<E = RaftError<NodeId>> = RPCError<NodeId, BasicNode, E>;
 
 impl InflightAppend {
-    /// Whether `rpc` begins with the entries that are on their way. The log may have grown meanwhile.
+    /// Whether `rpc` starts with the in-flight entries. The log may have grown meanwhile.
     fn is_prefix_of(&self, rpc: &AppendRequest) -> bool {
         (rpc.vote, rpc.prev_log_id) == (self.vote, Some(self.prev_log_id))
             && rpc.entries.iter().any(|entry| entry.log_id == self.last_log_id)
     }
 
-    /// Waits for the peer's answer. Returns the last entry if the peer has taken all of them.
+    /// Waits for the peer's response. Returns the id of the last entry if the peer has accepted all of them.
     async fn wait(&mut self) -> Result<Option<LogId>, Unreachable> {
-        let ended = self.task.join_next().await.expect("a delivery is dropped once it has ended");
+        let ended =
+            self.task.join_next().await.expect("an in-flight append is dropped once it has completed");
         let response = ended.map_err(|panic| Unreachable::new(&panic))??;
         Ok(matches!(response, AppendResponse::Success).then_some(self.last_log_id))
     }
@@ -104,7 +106,7 @@ impl PeerConnection {
         Ok(peer_client(channel.map_err(|err| Unreachable::new(&err))?))
     }
 
-    /// The request without its entries.
+    /// Converts `rpc` to a request without entries.
     fn heartbeat(&self, rpc: &AppendRequest) -> v1::AppendEntriesRequest {
         v1::AppendEntriesRequest {
             envelope: self.peers.envelope(self.target),
@@ -142,7 +144,7 @@ impl PeerConnection {
             let is_large = PeerChannel::for_bytes(request.encoded_len()) == PeerChannel::Bulk;
             let prev_log_id = match rpc.prev_log_id {
                 Some(prev_log_id) if is_large => prev_log_id,
-                // openraft cannot be told that nothing matches yet, so the first entry of the log goes ahead.
+                // A partial success cannot express that nothing matches yet, so send the first log entry on its own.
                 None if is_large && rpc.entries.len() > 1 => {
                     return Err(PayloadTooLarge::new_entries_hint(1).into());
                 }
@@ -155,7 +157,8 @@ impl PeerConnection {
         Ok(self.wait_for_inflight(&rpc, time_limit).await?)
     }
 
-    /// Waits for the delivery during half of the time that the call has, and returns how far the peer's log matches.
+    /// Sends a heartbeat, waits for the in-flight append for half of the call's timeout, and returns how far the peer's
+    /// log matches.
     async fn wait_for_inflight(
         &mut self,
         rpc: &AppendRequest,
@@ -172,7 +175,7 @@ impl PeerConnection {
         };
         let mut heartbeat = std::pin::pin!(heartbeat);
         let Some(inflight) = &mut self.inflight else { return heartbeat.await };
-        // Cancel-safe: the delivery is a task, and the heartbeat is pinned outside.
+        // Cancel-safe: the in-flight append is a task, and the heartbeat is pinned outside.
         let result = tokio::select! {
             biased;
             result = inflight.wait() => result,
@@ -181,7 +184,7 @@ impl PeerConnection {
         self.inflight = None;
         match result? {
             Some(last) => Ok(AppendResponse::PartialSuccess(Some(last))),
-            // The refusal may be old, and openraft would take it for a log that has become shorter.
+            // The rejection may be stale, and openraft would conclude that the peer's log has been truncated.
             None => heartbeat.await,
         }
     }
@@ -238,7 +241,7 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
         let mut client = self.client(PeerChannel::Bulk)?;
         let install = client.install_snapshot(futures_util::stream::iter([head]).chain(chunks));
         let reply = tokio::select! {
-            // Nothing is half done when the transfer is dropped: the receiver installs only whole files.
+            // Cancel-safe: the receiver installs only complete snapshots.
             closed = cancel => return Err(StreamingError::Closed(closed)),
             reply = call(option.hard_ttl() + transfer_time(size_bytes), install) => reply?,
         };
@@ -253,7 +256,7 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
     }
 }
 
-/// A file that cannot be read ends the stream early; the receiver sees that bytes are missing.
+/// Reads the next snapshot chunk. A read error ends the stream early, and the receiver detects the missing bytes.
 async fn next_chunk(mut file: File) -> Option<(v1::SnapshotChunk, File)> {
     let mut chunk = vec![0; SNAPSHOT_CHUNK_BYTES];
     let read = file.read(&mut chunk).await.unwrap_or(0);
@@ -261,8 +264,8 @@ async fn next_chunk(mut file: File) -> Option<(v1::SnapshotChunk, File)> {
     (read > 0).then_some((v1::SnapshotChunk { part: Some(v1::snapshot_chunk::Part::Data(chunk)) }, file))
 }
 
-/// Waits for an answer. A node that refuses (it is starting, or another one has its address) would do so again at once:
-/// like one that cannot be reached, it is asked again after a pause.
+/// Waits for a response, with a timeout. An error status (the node is starting, or another node has its address) would
+/// repeat on an immediate retry, so it also counts as unreachable, which makes openraft back off.
 async fn call<T>(
     time_limit: Duration,
     response: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,

@@ -1,8 +1,8 @@
-//! Finds what is worth an event between two reports of a node: a probe of a serving generation that fails or passes
-//! again, a target that is taken out or comes back, by its checks or for failures in a row, and something that was
-//! put right. PURE but for what it keeps.
+//! Derives events from two successive reports of a node: a probe of a serving generation fails or recovers, a target
+//! goes down or recovers (by health checks or by ejection after consecutive failures), or configuration drift was
+//! repaired. PURE except for its rate-limiting state.
 //!
-//! What happens during a rollout is an event of the rollout; this is for the time after it.
+//! A rollout records its own events; this module covers the time after it has finished.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -15,24 +15,27 @@ use crate::rollout::observed::{GenerationReport, Generations, ProbeState, Readin
 
 type Key = (AppName, GenerationId);
 
-/// Shortest time between two notes of an app on a node: what flaps costs the log little, and is told when it rests.
+/// Minimum interval between two events for one app on one node. This keeps flapping from flooding the Raft log; the
+/// latest state is reported once the interval has passed.
 const EVENT_INTERVAL: Duration = Duration::from_secs(10);
-/// Shortest time between a note and one about nothing but endpoints ejected or back, which come back by themselves.
+/// Minimum time since the previous event for an event that only reports endpoint ejections or their end. Ejections
+/// expire automatically.
 const EJECTION_EVENT_INTERVAL: Duration = Duration::from_secs(60);
-/// Most notes of all nodes and apps within `EVENT_INTERVAL`. Further ones are dropped, as the events are bounded anyway.
+/// Maximum number of events across all nodes and apps within `EVENT_INTERVAL`. Further events are dropped, as the event
+/// log is bounded anyway.
 const EVENTS_MAX: usize = 256;
 
 #[derive(Debug, Default)]
 pub(super) struct EventDetector {
     pub(super) pending: Vec<Transition>,
     last_event_at: BTreeMap<(NodeId, AppName), Instant>,
-    /// The report last told about, of generations that have changed since and whose next note is not due yet.
+    /// For each generation with a change that is delayed by rate limiting, the report to compare the next one against.
     deferred: BTreeMap<(NodeId, Key), Arc<GenerationReport>>,
 }
 
 impl EventDetector {
-    /// Compares two successive reports of a node and takes notes of what is due. Two equal reports still tell what
-    /// was held back and is due now.
+    /// Compares two successive reports of a node and queues the events that are due. Deferred events that have become
+    /// due are queued even if the two reports are equal.
     pub(super) fn compare(&mut self, node: NodeId, before: &Generations, after: &Generations, now: Instant) {
         self.last_event_at.retain(|_, last| now.duration_since(*last) < EJECTION_EVENT_INTERVAL);
         let mut recent =
@@ -67,14 +70,14 @@ impl EventDetector {
     }
 }
 
-/// The text of a note, and how long after the previous note it may come; `None` if there is nothing to tell.
+/// Returns the event message and the minimum time since the previous event; `None` if nothing relevant has changed.
 fn describe_changes(before: &GenerationReport, after: &GenerationReport) -> Option<(String, Duration)> {
     if after.readiness != Readiness::Serving || before.readiness != Readiness::Serving {
         return None;
     }
     let mut messages = Vec::new();
     if after.repairs > before.repairs {
-        messages.push("what it served was not what was decided, and was put right".to_owned());
+        messages.push("configuration drift was detected and repaired".to_owned());
     }
     for probe in &after.probes {
         let previous =
@@ -105,13 +108,11 @@ fn describe_changes(before: &GenerationReport, after: &GenerationReport) -> Opti
         match previous.map_or(ejected, |previous| previous.ejected) {
             before if before < ejected => {
                 messages.push(format!(
-                    "target {name}: {ejected} of {all} endpoints taken out after failures in a row"
+                    "target {name}: {ejected} of {all} endpoints ejected after consecutive failures"
                 ));
             }
             before if before > ejected && ejected == 0 => {
-                messages.push(format!(
-                    "target {name}: what was taken out after failures in a row may serve again"
-                ));
+                messages.push(format!("target {name}: all endpoint ejections have ended"));
             }
             _ => {}
         }
@@ -168,7 +169,7 @@ mod tests {
         passing.iter().map(of).collect()
     }
 
-    /// Notes about reports that come at these seconds.
+    /// Returns the events produced by reports that arrive at the given seconds.
     fn collect_events(reports: &[(u64, Generations)]) -> Vec<(u64, String)> {
         let mut detector = EventDetector::default();
         let start = Instant::now();
@@ -198,11 +199,7 @@ mod tests {
             events,
             [
                 (1, "liveness probe `alive`: HTTP 500, expected 200".to_owned()),
-                (
-                    20,
-                    "what it served was not what was decided, and was put right; probe `alive` passes again"
-                        .to_owned()
-                ),
+                (20, "configuration drift was detected and repaired; probe `alive` passes again".to_owned()),
             ]
         );
     }
@@ -238,12 +235,12 @@ mod tests {
             };
             targets(2, "").iter().map(of).collect()
         };
-        // An endpoint is out for half a minute each time, and out again a moment later.
+        // An endpoint is ejected for 30 s at a time, and ejected again 2 s after it returns.
         let flaps = (0..10).flat_map(|times| [(times * 32 + 2, ejected(1)), (times * 32 + 32, ejected(0))]);
         let mut reports = vec![(0, ejected(0))];
         reports.extend(flaps);
         let events = collect_events(&reports);
-        let out = "target shop:3000: 1 of 2 endpoints taken out after failures in a row".to_owned();
+        let out = "target shop:3000: 1 of 2 endpoints ejected after consecutive failures".to_owned();
         assert_eq!(events.first(), Some(&(2, out)));
         let seconds: Vec<u64> = events.iter().map(|(second, _)| *second).collect();
         assert!(seconds.windows(2).all(|pair| pair[1] - pair[0] >= 60), "{events:?}");

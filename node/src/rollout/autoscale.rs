@@ -1,9 +1,8 @@
-//! Decides how many replicas an app needs for its load. PURE: rules, load and time in, a decision with its reason
-//! out.
+//! Autoscaler: computes how many replicas an app needs for its load. PURE: takes the rules, the load and the time, and
+//! returns a decision with its reason.
 //!
-//! An app grows by its load now and shrinks by the highest load of the whole `cooldown`. Between the two lies a band
-//! in which nothing happens: the number of replicas that a load asks for is never so low or high that the same load
-//! asks for another.
+//! An app scales up on its current load, and scales down on its peak load over the whole `cooldown`. The gap between
+//! the two thresholds provides hysteresis: a constant load never triggers a second change.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -20,12 +19,12 @@ use super::{
 
 /// How far a load may exceed the targets before replicas are added, in percent.
 const TOLERANCE_PERCENT: u64 = 10;
-/// How much room fewer replicas must have left, in percent, or the next gust would bring the others back.
+/// Headroom that must remain after scaling down, in percent, so that the next spike does not scale the app up again.
 const HEADROOM_PERCENT: u64 = 20;
-/// Most samples kept per app. Beyond this the oldest is forgotten, and shrinking is decided on less.
+/// Maximum number of samples kept per app. Beyond this the oldest sample is dropped.
 const SAMPLES_MAX: usize = 3_600;
 
-/// Load of an app on all nodes that serve it together.
+/// Total load of an app across all nodes that serve it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Demand {
     pub(crate) connections: u64,
@@ -34,16 +33,16 @@ pub(crate) struct Demand {
     pub(crate) cpu_percent: u64,
 }
 
-/// The load of apps that a leader has seen. A new leader begins anew, and shrinks nothing before it has seen a whole
-/// `cooldown`.
+/// Load samples per app, collected by the leader. A new leader starts empty, and does not scale an app down until it
+/// has samples for a whole `cooldown`.
 #[derive(Debug, Default)]
 pub(crate) struct DemandHistory(BTreeMap<AppName, VecDeque<(Timestamp, Demand)>>);
 
-/// The load that a decision is made on.
+/// Current and peak load of an app, the input of a scaling decision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DemandSummary {
     pub(crate) now: Demand,
-    /// Highest load of each kind in the cooldown; `None` if the app has not been watched for that long.
+    /// Peak of each load metric during the cooldown; `None` if the samples do not cover the whole cooldown.
     pub(crate) peak: Option<Demand>,
 }
 
@@ -53,7 +52,7 @@ pub(crate) struct Decision {
     pub(crate) reason: String,
 }
 
-/// The new number of replicas; `None` if it stays. `since_change` is the time since it last changed.
+/// Returns the new replica count, or `None` to keep the current one. `since_change` is the time since it last changed.
 pub(crate) fn decide(
     rules: &Autoscale,
     current: u32,
@@ -62,7 +61,7 @@ pub(crate) fn decide(
 ) -> Option<Decision> {
     let bounded = current.min(rules.max).max(rules.min);
     if bounded != current {
-        let reason = format!("{current} is outside of {} to {}", rules.min, rules.max);
+        let reason = format!("{current} is outside the range {} to {}", rules.min, rules.max);
         return Some(Decision { replicas: bounded, reason });
     }
     if since_change.is_some_and(|since| since < rules.cooldown) {
@@ -75,10 +74,10 @@ pub(crate) fn decide(
     }
     let shrink = Requirement::of(rules, summary.peak?, 100 - HEADROOM_PERCENT);
     let replicas = shrink.replicas.max(rules.min);
-    (replicas < current).then(|| Decision { replicas, reason: format!("{} at most", shrink.reason) })
+    (replicas < current).then(|| Decision { replicas, reason: format!("peak of {}", shrink.reason) })
 }
 
-/// Number of replicas that the most demanding target asks for, with the reason.
+/// Replica count required by the most demanding autoscaling target, with the reason.
 struct Requirement {
     replicas: u32,
     demand: u64,
@@ -87,18 +86,19 @@ struct Requirement {
 }
 
 impl Requirement {
-    /// Finds the target that asks for most replicas, if each may be used to `use_percent`.
+    /// Finds the autoscaling target that requires the most replicas, with each replica loaded to `utilization_percent`
+    /// of the target.
     fn of(rules: &Autoscale, demand: Demand, utilization_percent: u64) -> Self {
         let kinds = [
             (rules.target_connections, demand.connections, "connections"),
             (rules.target_requests_per_second, demand.requests_per_second, "requests per second"),
-            (rules.target_cpu_percent, demand.cpu_percent, "percent of a node's processors"),
+            (rules.target_cpu_percent, demand.cpu_percent, "percent CPU"),
         ];
         let requirements = kinds.into_iter().filter_map(|(target, demand, unit)| {
             let target = u64::from(target?);
             let replicas = (demand * 100).div_ceil((target * utilization_percent).max(1)).max(1);
             let replicas = u32::try_from(replicas).unwrap_or(u32::MAX);
-            let reason = format!("{demand} {unit}, of which {target} are for one replica");
+            let reason = format!("{demand} {unit}, with a target of {target} per replica");
             Some(Self { replicas, demand, target, reason })
         });
         let none = Self { replicas: 1, demand: 0, target: 1, reason: String::new() };
@@ -111,12 +111,12 @@ impl Requirement {
 }
 
 impl DemandHistory {
-    /// Takes one sample of every app that scales by itself, and forgets the others.
+    /// Samples the load of every autoscaled app, and drops the samples of all other apps.
     pub(crate) fn sample(&mut self, fleet: &Fleet, observed: &ObservedState, now: Timestamp) {
         for (app, _, rules) in autoscaled_apps(fleet) {
             let samples = self.0.entry(app.clone()).or_default();
             samples.push_back((now, demand(fleet, observed, app)));
-            // A sample from before the window shows that all of the window was watched.
+            // Keep one sample from before the window, which shows that the samples cover the whole window.
             while samples.len() > SAMPLES_MAX
                 || samples.get(1).is_some_and(|(time, _)| now.since(*time) >= rules.cooldown)
             {
@@ -140,7 +140,7 @@ impl DemandHistory {
     }
 }
 
-/// The apps that scale by themselves, with their rules.
+/// Returns the autoscaled apps with their rules.
 fn autoscaled_apps(fleet: &Fleet) -> impl Iterator<Item = (&AppName, &App, &Autoscale)> {
     let apps = fleet.apps.iter().filter(|(_, app)| !app.deleted);
     apps.filter_map(|(name, app)| Some((name, &**app, app.spec.placement.autoscale.as_ref()?)))
@@ -158,7 +158,7 @@ fn demand(fleet: &Fleet, observed: &ObservedState, app: &AppName) -> Demand {
     total
 }
 
-/// Decisions for the apps that scale by themselves and need another number of replicas now.
+/// Returns a `Scale` transition for each autoscaled app whose replica count or capacity shortfall has changed.
 pub(crate) fn scale(
     fleet: &Fleet,
     observed: &ObservedState,
@@ -171,7 +171,7 @@ pub(crate) fn scale(
     let mut transitions = Vec::new();
     for (name, app, rules) in autoscaled_apps(fleet) {
         let by_user = app.scale.is_some_and(|scale| scale.by == ScaledBy::User);
-        // The load during a rollout is not compared, because two generations share it.
+        // Do not scale during a rollout, because two generations share the load.
         let is_rolling_out = fleet.newest_rollout(name).is_some_and(|(_, rollout)| {
             matches!(rollout.state, RolloutState::Progressing | RolloutState::RollingBack)
         });
@@ -192,10 +192,9 @@ pub(crate) fn scale(
             messages.push(format!("scales from {current} to {replicas}: {cause}"));
         }
         if short > 0 && short != previous_short {
-            messages
-                .push(format!("no node has room for {short} of {replicas} replicas: the fleet should grow"));
+            messages.push(format!("no capacity for {short} of {replicas} replicas: add nodes to the fleet"));
         } else if short == 0 && previous_short > 0 {
-            messages.push("there is room for all replicas again".to_owned());
+            messages.push("there is capacity for all replicas again".to_owned());
         }
         if !messages.is_empty() {
             let (app, reason) = (name.clone(), messages.join("; "));
@@ -205,7 +204,7 @@ pub(crate) fn scale(
     transitions
 }
 
-/// Number of nodes that have the app or could have it.
+/// Number of eligible nodes that already run the app or have free ports for it.
 fn capacity(fleet: &Fleet, observed: &ObservedState, spec: &AppSpec) -> u32 {
     let has = |node: NodeId| fleet.assignments_of(node, &spec.name).next().is_some();
     let fits = |node: NodeId| has(node) || fleet.choose_ports(node, spec).is_ok();

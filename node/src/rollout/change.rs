@@ -1,22 +1,22 @@
-//! What a change of an app asks of each node that carries it.
+//! Classifies the effect of an app change on each node that runs the app.
 
 use std::{collections::BTreeSet, sync::Arc};
 
 use flotilla_raft_store::{AppChanged, Fleet, GenerationId, NodeId, PortId};
 use flotilla_spec::Listen;
 
-/// What a node has to do for a change. `flotilla app plan` explains the codes.
+/// What a node must do to apply an app change. `flotilla app plan` explains the codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ChangeClass {
-    /// The node did not carry the app before.
+    /// The node did not run the app before.
     New,
-    /// The node carries the app no longer.
+    /// The node stops running the app.
     Leave,
-    /// The node swaps what stands behind open ports.
+    /// The node swaps the configuration behind its ports, which stay open.
     InPlace,
     /// The node sets options of open sockets.
     Socket,
-    /// The node listens at another address.
+    /// The node listens on a different address.
     Address,
     OpenPorts,
     ClosePorts,
@@ -38,7 +38,7 @@ impl ChangeClass {
     }
 }
 
-/// What one node has to do, and the ports that it is about.
+/// The effect of an app change on one node, and the ports that it affects.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct NodeChange {
     pub(crate) node: NodeId,
@@ -46,7 +46,7 @@ pub(crate) struct NodeChange {
     pub(crate) ports: BTreeSet<PortId>,
 }
 
-/// Returns what the change from one fleet to the next asks of each node.
+/// Compares the fleet before and after an app change, and returns the effect on each node.
 pub(crate) fn node_changes(before: &Fleet, after: &Fleet, changed: &AppChanged) -> Vec<NodeChange> {
     let ports =
         |fleet: &Fleet, node: &NodeId, generation: Option<GenerationId>| -> Option<BTreeSet<PortId>> {

@@ -1,5 +1,5 @@
-//! Chooses the apps that a round of the coordinator has to look at: of 10,000 apps only those of which something has
-//! changed, and those that time alone moves. PURE but for what it remembers of the round before.
+//! Tracks which apps the coordinator must plan in a round: out of 10,000 apps, only those that have changed and those
+//! that wait for a timer. PURE except for the snapshot of the previous round.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,11 +16,11 @@ use super::observed::{Generations, ObservedState};
 #[derive(Default)]
 pub(crate) struct DirtySet {
     previous: Option<Round>,
-    /// Last app that [`DirtySet::next_resync_batch`] has returned; `None` if it begins anew.
+    /// Last app returned by [`DirtySet::next_resync_batch`]; `None` to start from the first app.
     resync_cursor: Option<AppName>,
 }
 
-/// What a plan was made from, and the apps for which it left something to do.
+/// The inputs of one planning round, and the apps that were still active after it.
 struct Round {
     fleet: Arc<Fleet>,
     reports: BTreeMap<NodeId, Generations>,
@@ -28,7 +28,7 @@ struct Round {
     active: BTreeSet<AppName>,
 }
 
-/// Which nodes count as live or lost. A change of this concerns every app.
+/// Which nodes are live or lost. Any change marks all apps as dirty.
 #[derive(PartialEq)]
 struct Liveness {
     grace_period_elapsed: bool,
@@ -47,7 +47,7 @@ impl Round {
         Self { fleet, reports: reports.collect(), liveness, active: BTreeSet::new() }
     }
 
-    /// Apps of which something has changed since the round `before`; `None` means all apps.
+    /// Returns the apps that have changed since the round `previous` or were active in it; `None` means all apps.
     fn changed_since(&self, previous: &Self) -> Option<BTreeSet<AppName>> {
         if previous.fleet.members != self.fleet.members || previous.liveness != self.liveness {
             return None;
@@ -68,7 +68,7 @@ impl Round {
 }
 
 impl DirtySet {
-    /// Apps that the next plan has to look at; `None` means all apps.
+    /// Starts a round and returns the apps that it must plan; `None` means all apps.
     pub(crate) fn dirty_apps(
         &mut self,
         fleet: &Arc<Fleet>,
@@ -80,14 +80,14 @@ impl DirtySet {
         names
     }
 
-    /// Notes that the plan was made and left something to do for the `active` apps.
+    /// Records the apps that are still `active` after planning, so that the next round plans them again.
     pub(crate) fn set_active(&mut self, active: BTreeSet<AppName>) {
         if let Some(round) = &mut self.previous {
             round.active = active;
         }
     }
 
-    /// Returns the next `apps` apps of a walk through all of them, which begins again at its end.
+    /// Returns the next `batch_size` apps of the periodic resync, which starts over after the last app.
     pub(crate) fn next_resync_batch(&mut self, fleet: &Fleet, batch_size: usize) -> Vec<AppName> {
         let from = self.resync_cursor.take().map_or(Bound::Unbounded, Bound::Excluded);
         let next = fleet.apps.range((from, Bound::Unbounded)).take(batch_size);

@@ -1,7 +1,7 @@
-//! Finds nodes that went away or came back, for the log of events. PURE.
+//! Detects nodes that went down or came back up, for the event log. PURE.
 //!
-//! A node is away when it has been silent long enough to count as down, and back when it has reported for as long
-//! without a gap. So a node that comes and goes causes few events.
+//! A node is down once it has not reported for `report_timeout`, and up again once it has reported without interruption
+//! for the same time. This limits the number of events from a flapping node.
 
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use flotilla_raft_store::{Availability, Fleet, Member, NodeId, Presence, Transit
 
 use super::observed::ObservedState;
 
-/// Transitions for nodes that went away or came back. `since` is the log index at which this leader took control: a
-/// younger member that has not reported yet is still on its way.
+/// Returns transitions for nodes that went down or came back up. `since` is the log index at which this leader took
+/// control: a member added after that is still starting if it has not reported yet.
 pub(super) fn transitions(fleet: &Fleet, observed: &ObservedState, since: u64) -> Vec<Transition> {
     if !observed.grace_period_elapsed() {
         return Vec::new();
@@ -47,7 +47,7 @@ fn detect_change(
                 None if node.0 > since => return None,
                 None => {
                     let leader = fleet.node_name(fleet.cluster.controller.node);
-                    format!("it has not reported since node {leader} leads")
+                    format!("it has not reported since node {leader} became the leader")
                 }
             };
             Some((Presence::Down, reason))
@@ -108,7 +108,7 @@ mod tests {
         log
     }
 
-    /// Checks what is told about n2 when it looks like this, and that it is told once.
+    /// Checks the transition for n2 given its last report, and that the transition is emitted only once.
     #[track_caller]
     fn check(log: &mut TestLog, last_report: Option<TestReport>, expected: Option<(Presence, &str)>) {
         let actual = transitions(&log.fleet, &observed(last_report), SINCE);
@@ -122,7 +122,7 @@ mod tests {
         for transition in actual {
             log.apply(Change::Coordinate { term, transition }).unwrap();
             let again = transitions(&log.fleet, &observed(last_report), SINCE);
-            assert_eq!(again, [], "told once");
+            assert_eq!(again, [], "the transition was emitted twice");
         }
     }
 
@@ -143,7 +143,7 @@ mod tests {
         let stopping = TestReport { stopping: true, ..HEALTHY };
         check(&mut log, Some(stopping), Some((Presence::Stopped, "")));
         check(&mut log, Some(TestReport { age: 60_000, ..stopping }), None);
-        // The next leader has never heard of the node.
+        // A new leader has no report from the node.
         check(&mut log, None, None);
         check(&mut log, Some(HEALTHY), Some((Presence::Up, "")));
         assert_eq!(log.fleet.events.len(), events);
@@ -161,6 +161,6 @@ mod tests {
         let early = ObservedState { leader_for: REPORT_TIMEOUT / 2, ..observed(None) };
         assert_eq!(transitions(&log.fleet, &early, SINCE), []);
         assert_eq!(transitions(&log.fleet, &observed(None), N2.0 - 1), []);
-        check(&mut log, None, Some((Presence::Down, "it has not reported since node n1 leads")));
+        check(&mut log, None, Some((Presence::Down, "it has not reported since node n1 became the leader")));
     }
 }

@@ -1,7 +1,6 @@
-//! What the nodes report, as plain data with ages instead of clocks, so that a test can repeat a plan made from it.
+//! The state that nodes report, as plain data with ages instead of timestamps, so that tests can reproduce a plan.
 //!
-//! This is soft state of the leader. Nothing here is ever written to the log; only transitions that follow from it
-//! are.
+//! This is soft state on the leader. It is never written to the Raft log; only the transitions derived from it are.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,59 +16,60 @@ use imbl::OrdMap;
 
 use crate::disk::DiskStatus;
 
-/// A node's report on everything that it runs or was asked for. A copy shares its content with the original.
+/// A node's reports on all generations that it runs or was assigned. Clones share their contents.
 pub(crate) type Generations = OrdMap<(AppName, GenerationId), Arc<GenerationReport>>;
 
-/// Everything that a leader has heard from its nodes.
+/// Everything that the leader has received from the nodes and observed of the external load balancers.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct ObservedState {
     pub(crate) reports: BTreeMap<NodeId, ObservedNode>,
-    /// How long this leader has led.
+    /// How long this node has been the leader.
     pub(crate) leader_for: Duration,
-    /// How long a node may be silent before it counts as down: three heartbeats. A leader that has led for less holds
-    /// nothing against any node: reports may still be on their way to it.
+    /// How long a node may go without reporting before it counts as down: three heartbeats. This is also the grace
+    /// period of a new leader, during which no node counts as down because its report may still be in flight.
     pub(crate) report_timeout: Duration,
-    /// How long a node may be silent before it is lost, so that other nodes stand in for it. `None`: never.
+    /// How long a node may go without reporting before it counts as lost and its replicas are replaced; `None` means never.
     pub(crate) lost_after: Option<Duration>,
-    /// What both generations of an app did since a node's step began, for each node that bakes.
+    /// Traffic of the old and the new generation since the current rollout step began, for each app and node that is
+    /// baking.
     pub(crate) windows: BTreeMap<(AppName, NodeId), BakeWindow>,
-    /// The load balancers outside the fleet, as they were last seen.
+    /// The last observed state of the external load balancers.
     pub(crate) balancers: Arc<Vec<ObservedBalancer>>,
 }
 
-/// What the new generation did on a node and, in the same time, the old one on all nodes.
+/// Traffic during a bake: of the new generation on one node, and of the old generation on all nodes in the same period.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct BakeWindow {
-    /// How long this leader has watched the node.
+    /// How long this leader has observed the bake.
     pub(crate) age: Duration,
     pub(crate) new: GenerationStats,
     pub(crate) old: GenerationStats,
-    /// Requests of the app on the node, whichever generation took them.
+    /// Requests for the app on the baking node, across both generations.
     pub(crate) node_requests: u64,
     pub(crate) baseline: Baseline,
-    /// Whether the requests have stopped as well on the nodes that the old generation has to itself.
+    /// Whether traffic has also stopped on the nodes that serve only the old generation.
     pub(crate) others_silent: bool,
 }
 
-/// Load of an app on a node, per minute, before a generation took its current share there.
+/// Load of an app on a node, per minute, before the new generation got its current traffic share there.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Baseline {
     pub(crate) requests: u64,
-    /// Lowest rate at any time; 0 if requests come in bursts.
+    /// Lowest recent request rate, per minute; 0 if traffic is bursty.
     pub(crate) min_rate: u64,
     /// Connections that were refused before a request or session began.
     pub(crate) rejected: u64,
 }
 
 impl Baseline {
-    /// Number of events that a rate `per_minute` makes in this time.
+    /// Returns the number of events expected in `time` at a rate of `per_minute`.
     pub(crate) fn expected_count(per_minute: u64, time: Duration) -> u64 {
         let count = u128::from(per_minute) * time.as_millis() / 60_000;
         u64::try_from(count).unwrap_or(u64::MAX)
     }
 }
 
-/// Whether none or nearly none came where `usual` would have.
+/// Whether traffic has practically stopped: `actual` is below 5% of `expected`.
 pub(crate) fn is_silence(actual: u64, expected: u64) -> bool {
     actual * 20 < expected
 }
@@ -77,18 +77,18 @@ pub(crate) fn is_silence(actual: u64, expected: u64) -> bool {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct ObservedBalancer {
     pub(crate) name: String,
-    /// The apps that the balancer is told about; empty means all.
+    /// The apps that the balancer is configured for; empty means all.
     pub(crate) apps: BTreeSet<AppName>,
-    /// Nodes where it sends new sessions of each app, or may by now; `None` if it does not say.
+    /// The nodes to which the balancer routes, or may be routing, new sessions of each app; `None` if unknown.
     pub(crate) routes: Option<Arc<BTreeSet<(NodeId, AppName)>>>,
 }
 
 /// Whether the balancers confirm that they send no new sessions of an app to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BalancerDrainStatus {
-    /// No balancer is told about the app, so only time and quiet can tell.
+    /// No balancer is configured for the app, so the drain relies on timers and on the node becoming idle.
     NoneConfigured,
-    /// Some balancer cannot be seen, and none was seen to send any.
+    /// The state of at least one balancer is unknown, and no other balancer routes to the node.
     Unknown,
     StillRouting,
     Confirmed,
@@ -99,34 +99,34 @@ pub(crate) enum BalancerDrainStatus {
 pub(crate) struct ObservedNode {
     /// Age of the report.
     pub(crate) age: Duration,
-    /// How long the node has been reporting without a gap, as this leader saw it. Deadlines of a node that was down
+    /// How long the node has been reporting to this leader without interruption. Deadlines for a node that was down
     /// count from its return.
     pub(crate) live_for: Duration,
-    /// Log index up to which the node had acted when it reported.
+    /// Log index that the node had applied when it sent the report.
     pub(crate) applied_index: u64,
     pub(crate) connections: u64,
     pub(crate) load: Arc<NodeLoad>,
-    /// Whether the node was asked to stop, so that balancers should send it nothing new.
+    /// Whether the node is shutting down, so that balancers should send it no new traffic.
     pub(crate) stopping: bool,
     pub(crate) disk: DiskStatus,
     pub(crate) generations: Generations,
-    /// Totals of the generations that a rollout compares.
+    /// Cumulative counters of the generations that a rollout compares.
     pub(crate) stats: BTreeMap<(AppName, GenerationId), GenerationStats>,
-    /// Load before the rollout, by the generation that the rollout leads to.
+    /// Load before each rollout, keyed by the rollout's target generation.
     pub(crate) baselines: BTreeMap<(AppName, GenerationId), Baseline>,
 }
 
 /// Current load of a node.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct NodeLoad {
-    /// Time since the last request, or the last session on which the client sent something, began. Checks of
-    /// balancers, which connect and go, do not count.
+    /// Time since the start of the last request, or of the last session in which the client sent data. Balancer health
+    /// checks that only connect and close do not count.
     pub(crate) quiet_for: Duration,
-    /// Use of the processors that the node's process may use, in percent.
+    /// CPU usage, as a percentage of the CPUs available to the process.
     pub(crate) cpu_percent: u32,
     /// Load of each app that is not idle.
     pub(crate) apps: BTreeMap<AppName, AppLoad>,
-    /// Whether memory runs short, so that new connections are turned away.
+    /// Whether the node is low on memory and therefore rejects new connections.
     pub(crate) overloaded: bool,
 }
 
@@ -134,7 +134,7 @@ pub(crate) struct NodeLoad {
 pub(crate) struct AppLoad {
     /// Number of open connections.
     pub(crate) connections: u64,
-    /// New HTTP requests, and TCP sessions on which the client sent something, per second.
+    /// Rate of new HTTP requests, plus new TCP sessions in which the client sent data.
     pub(crate) requests_per_second: u64,
 }
 
@@ -142,10 +142,10 @@ pub(crate) struct AppLoad {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct GenerationReport {
     pub(crate) readiness: Readiness,
-    /// Share of the app's clients that the generation has on the node, in percent; 0 unless it serves.
+    /// Percentage of the app's clients on the node that the generation serves; 0 unless it is `Serving`.
     pub(crate) percent: u8,
-    /// What is missing, or why the generation was rejected; empty if nothing is missing. A generation that is
-    /// `Serving` with a detail serves, but would not be called ready.
+    /// Why the generation is not ready or was rejected; empty if it is healthy. A generation that is `Serving` with a
+    /// non-empty detail takes traffic but is unhealthy.
     pub(crate) detail: String,
     pub(crate) warnings: Vec<String>,
     /// SHA-256 of the canonical spec that the node compiled.
@@ -153,11 +153,11 @@ pub(crate) struct GenerationReport {
     /// Number of sessions and requests that still use the generation.
     pub(crate) in_use: u64,
     pub(crate) targets: Vec<TargetReport>,
-    /// Ports of the generation that processes outside the fleet hold on the node, which is why it was rejected.
+    /// Ports that another process on the node has bound, which caused the generation to be rejected.
     pub(crate) taken_ports: Vec<u16>,
-    /// Reports on the probes that are asked now, in the order of the spec.
+    /// Results of the probes that are currently running, in spec order.
     pub(crate) probes: Vec<ProbeReport>,
-    /// How often what was served differed from what was decided and was put right, since the node started.
+    /// How many times drift from the desired state was detected and repaired since the node started.
     pub(crate) repairs: u64,
 }
 
@@ -179,7 +179,7 @@ pub(crate) struct TargetReport {
     pub(crate) resolution: Resolution,
     pub(crate) endpoints: u32,
     pub(crate) available: u32,
-    /// Number of endpoints that were taken out because of failures in a row, whatever their checks say.
+    /// Number of endpoints ejected after consecutive failures, regardless of their health checks.
     pub(crate) ejected: u32,
     pub(crate) detail: String,
 }
@@ -201,7 +201,7 @@ pub(crate) enum ProbeKind {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ProbeState {
-    /// There are too few answers yet.
+    /// The probe has too few results so far.
     Pending,
     Passing,
     Failing,
@@ -215,13 +215,13 @@ pub(crate) enum Resolution {
 }
 
 impl ObservedState {
-    /// The report of a live node; `None` if the node is down or this leader has never heard of it.
+    /// Returns the last report of a node; `None` if it is older than `report_timeout` or this leader has received none.
     pub(crate) fn recent_report(&self, node: NodeId) -> Option<&ObservedNode> {
         self.reports.get(&node).filter(|report| report.age <= self.report_timeout)
     }
 
-    /// A node that does what is decided. `None`: down, or its disk takes no changes. It will catch up, and nothing waits
-    /// for it.
+    /// Returns the report of a node that is up and applies changes. `None` if the node is down or its disk is not
+    /// writable; such a node catches up later, and rollouts do not wait for it.
     pub(crate) fn live(&self, node: NodeId) -> Option<&ObservedNode> {
         self.recent_report(node).filter(|report| !report.disk.is_unwritable)
     }
@@ -234,7 +234,7 @@ impl ObservedState {
         fleet.members.keys().copied().filter(|node| self.is_lost(*node)).collect()
     }
 
-    /// How long a node has been silent, as far as this leader knows.
+    /// Time since the node's last report, or since this leader was elected if it has received none.
     pub(crate) fn silent_for(&self, node: NodeId) -> Duration {
         self.reports.get(&node).map_or(self.leader_for, |report| report.age)
     }
@@ -243,7 +243,8 @@ impl ObservedState {
         self.grace_period_elapsed() && self.lost_after.is_some_and(|after| self.silent_for(node) >= after)
     }
 
-    /// Whether silent nodes count as down. False while a node may simply not have found this leader yet.
+    /// Whether nodes that do not report count as down. False shortly after an election, when nodes may not have found
+    /// the new leader yet.
     pub(crate) fn grace_period_elapsed(&self) -> bool {
         self.leader_for >= self.report_timeout
     }
@@ -253,7 +254,7 @@ impl ObservedState {
     }
 }
 
-/// What all balancers together say about an app on a node.
+/// Combines the state of all balancers into the drain status of an app on a node.
 pub(crate) fn drain_status(
     balancers: &[ObservedBalancer],
     node: NodeId,
@@ -284,7 +285,7 @@ impl GenerationReport {
         matches!(self.readiness, Readiness::Ready | Readiness::Serving) && self.detail.is_empty()
     }
 
-    /// The first liveness probe that fails, and the reason; `None` if there is none.
+    /// Describes the first failing liveness probe; `None` if there is none.
     pub(crate) fn liveness_failure(&self) -> Option<String> {
         let is_failing =
             |probe: &&ProbeReport| probe.kind == ProbeKind::Liveness && probe.state == ProbeState::Failing;
@@ -299,7 +300,7 @@ impl fmt::Display for ProbeReport {
             ProbeKind::Readiness => "probe",
             ProbeKind::Liveness => "liveness probe",
         };
-        let detail = if detail.is_empty() { "no answer yet" } else { detail };
+        let detail = if detail.is_empty() { "no result yet" } else { detail };
         write!(f, "{kind} `{name}`: {detail}")
     }
 }

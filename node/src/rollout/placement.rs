@@ -1,12 +1,12 @@
-//! Chooses the nodes that carry an app. PURE: the fleet in, nodes out.
+//! Chooses the nodes that run an app. PURE: takes the fleet state and returns nodes.
 //!
-//! A stable placement comes before an even one: a node that has the app keeps it as long as it may, because moving an
-//! app costs connections and a node that restarts comes back. A new replica goes where the app has the fewest, then
-//! where the load is least for the node's weight. Applying a placement does not change the next one.
+//! Stability takes priority over balance: a node keeps an app as long as it stays eligible, because moving an app drops
+//! connections and a restarting node comes back. A new replica goes to the failure domain with the fewest replicas of
+//! the app, then to the node with the lowest load for its weight. Placement is idempotent.
 //!
-//! A node that is lost, which means down for longer than the grace, does not count, and another one stands in. When
-//! it returns the app has one node too many, and leaves the one that [`place_among`] would have chosen last: in the fullest
-//! zone the fullest node, which is mostly the stand-in.
+//! A lost node (one that has been down for longer than the grace period) does not count and is replaced. When it
+//! returns, the app has a surplus replica and is removed from the node that [`place_among`] would have chosen last: the
+//! most loaded node in the zone with the most replicas, which is usually the replacement.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,16 +18,16 @@ mod rebalance;
 
 pub(crate) use rebalance::rebalance;
 
-/// Nodes that are live or lost; the others are down for a short time.
+/// The live nodes and the lost nodes. A node in neither set is temporarily down.
 #[derive(Clone, Copy)]
 pub(crate) struct LivenessSets<'a> {
-    /// Nodes that report. One that does not is kept, and only chosen if there is no other.
+    /// Nodes that are reporting. Any other node keeps its apps, but gets new ones only as a last resort.
     pub(crate) live: &'a BTreeSet<NodeId>,
-    /// Nodes that have been down for so long that others stand in for them.
+    /// Nodes that have been down long enough for their replicas to be replaced.
     pub(crate) lost: &'a BTreeSet<NodeId>,
 }
 
-/// Number of ports that each node carries, including those that are only planned.
+/// Number of ports assigned to each node, including planned assignments.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PortLoads(BTreeMap<NodeId, u64>);
 
@@ -49,19 +49,19 @@ impl PortLoads {
         *load = load.saturating_sub(port_count(spec));
     }
 
-    /// Load of a node relative to its weight, with `more` ports added.
+    /// Load of a node relative to its weight, with `extra_ports` added.
     fn relative(&self, node: NodeId, extra_ports: u64, weight: u32) -> u64 {
         let load = self.0.get(&node).copied().unwrap_or(0) + extra_ports;
         load.saturating_mul(10_000) / u64::from(weight.max(1))
     }
 }
 
-/// Number of ports of an app. One without a port counts as one, because it is work too.
+/// Number of ports of an app. An app without ports counts as one, because it still adds load.
 fn port_count(spec: &AppSpec) -> u64 {
     spec.listen.len().max(1) as u64
 }
 
-/// The nodes that an app should be on. `current` has those where it is now.
+/// Returns the nodes that an app should run on. `current` holds the nodes that run it now.
 #[cfg(any(test, fuzzing, feature = "simulation"))]
 pub(crate) fn place(
     fleet: &Fleet,
@@ -73,8 +73,8 @@ pub(crate) fn place(
     place_among(fleet, spec, current, nodes, &PortLoads::of(fleet))
 }
 
-/// The nodes that an app should be on, for callers that place many apps: live nodes and loads are found out only
-/// once. The caller adds the chosen nodes to `loads`.
+/// Returns the nodes that an app should run on. Takes precomputed liveness and loads, for callers that place many apps.
+/// The caller adds the chosen nodes to `loads`.
 pub(crate) fn place_among(
     fleet: &Fleet,
     spec: &AppSpec,
@@ -109,7 +109,8 @@ pub(crate) fn nodes_of(fleet: &Fleet, app: &AppName) -> BTreeSet<NodeId> {
     nodes.filter(|node| fleet.assignments_of(*node, app).next().is_some()).collect()
 }
 
-/// Whether a node may carry an app with this placement. `has` says that it has the app, which a cordoned node keeps.
+/// Whether a node is eligible for an app with this placement. A cordoned node is eligible only if it already runs the
+/// app (`has_app`).
 pub(crate) fn is_eligible(placement: &Placement, member: &Member, has_app: bool) -> bool {
     let available = match member.availability {
         Availability::Active => true,
@@ -121,7 +122,7 @@ pub(crate) fn is_eligible(placement: &Placement, member: &Member, has_app: bool)
         && placement.require.iter().all(|(label, value)| member.labels.get(label) == Some(value))
 }
 
-/// Everything that the choice of nodes for one app depends on.
+/// Ranks the eligible nodes for one app.
 struct NodeRanker<'a> {
     spec: &'a AppSpec,
     eligible: &'a BTreeMap<NodeId, &'a Member>,
@@ -129,12 +130,12 @@ struct NodeRanker<'a> {
     loads: &'a PortLoads,
 }
 
-/// Cost of having an app on a node, lower is better: not live, number of the app's nodes in its zone, ports for its
-/// weight, id.
+/// Cost of placing an app on a node; lower is better. Compared in order: node is not live, replicas of the app in its
+/// failure domain, load relative to weight, node id.
 type Cost = (bool, usize, u64, NodeId);
 
 impl NodeRanker<'_> {
-    /// Adds the best nodes or takes the worst away until there are `count`.
+    /// Adds the best nodes or removes the worst until `chosen` has `count` nodes.
     fn resize(&self, chosen: &mut BTreeSet<NodeId>, count: usize) {
         while chosen.len() > count {
             let Some(worst) = self.worst(chosen) else { return };
@@ -155,7 +156,8 @@ impl NodeRanker<'_> {
         chosen.iter().copied().max_by_key(|node| self.cost(chosen, *node))
     }
 
-    /// Cost of a node. One that would be added is weighed with the app, like those that have it.
+    /// Returns the cost of a node. A candidate's load includes the app, so that it is comparable with the nodes that
+    /// already run it.
     fn cost(&self, chosen: &BTreeSet<NodeId>, node: NodeId) -> Cost {
         let extra_ports = if chosen.contains(&node) { 0 } else { port_count(self.spec) };
         let weight = self.eligible.get(&node).map_or(1, |member| member.weight);
@@ -169,8 +171,7 @@ impl NodeRanker<'_> {
         chosen.iter().filter(|other| self.domain(**other) == domain).count()
     }
 
-    /// Failure domain of a node. It includes the region, because nodes of different regions may carry the same zone
-    /// name.
+    /// Failure domain of a node. It includes the region, because different regions may use the same zone name.
     fn domain(&self, node: NodeId) -> Option<(&str, &str)> {
         match self.spec.placement.spread {
             Spread::Zone => {

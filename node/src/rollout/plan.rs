@@ -1,10 +1,10 @@
-//! The plan of the coordinator: what it does next. PURE: the fleet, what is observed of it and the time in; commands
-//! and the reasons for waiting out.
+//! The rollout planner, which decides what the coordinator does next. PURE: takes the fleet state, the observed state
+//! and the time, and returns commands and the reasons for waiting.
 //!
-//! The plan follows from the fleet alone, so a new leader goes on where the last one stopped, and a command whose
-//! fate is unknown needs no care: the next look at the fleet tells. A plan made twice is the same plan; applied
-//! twice, it is refused the second time. `progress` moves rollouts; `join` adds nodes to them; `settle` does what
-//! comes after them: drains, removals, and nodes that came or went.
+//! The planner keeps no state of its own, so a new leader resumes where the previous one stopped, and a command with an
+//! unknown outcome needs no special handling: the next round sees whether it was applied. Planning is deterministic,
+//! and a command that is applied twice is rejected the second time. `progress` advances rollouts; `join` adds nodes to
+//! them; `cleanup` handles what follows them: drains, removals, and nodes that joined or left.
 
 use std::{
     cell::{OnceCell, RefCell},
@@ -34,23 +34,23 @@ mod waiting;
 pub(crate) use drain::stranded_apps;
 pub(crate) use waiting::{WaitReason, WaitStatus};
 
-/// Most apps that shift on some node at the same time; the others wait for their turn. This bounds what the nodes
-/// have to swap, and what the log has to take, when a thousand apps are changed at once.
+/// Maximum number of apps that shift traffic at the same time; the others wait. This bounds the load on the nodes and
+/// on the Raft log when thousands of apps change at once.
 const APPS_SHIFTING_MAX: usize = 1_024;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Plan {
     pub(crate) commands: Vec<Transition>,
-    /// Why nothing more happens now, in the order of the apps; shown to the user.
+    /// What the apps are waiting for, in app order; shown to the user.
     pub(crate) waiting: Vec<WaitStatus>,
-    /// Apps for which more may be planned although nothing about them changes and no node reports anything new.
+    /// Apps that must be planned again in the next round, even if neither their state nor any node report changes.
     pub(crate) active: BTreeSet<AppName>,
-    /// Why nothing more happens now, for each node that gives its traffic up.
+    /// What each draining node is waiting for.
     pub(crate) drains: BTreeMap<NodeId, Vec<String>>,
 }
 
-/// Makes the plan for all apps, in one pass over them and, beside it, over each node's assignments, which are in the
-/// same order.
+/// Plans all apps in a single pass, iterating in step over the apps and each node's assignments, which are sorted in
+/// the same order.
 pub(crate) fn plan(fleet: &Fleet, observed: &ObservedState, now: Timestamp) -> Plan {
     let mut planner = Planner::new(fleet, observed, now, fleet.apps.keys());
     let mut nodes: Vec<_> =
@@ -66,8 +66,8 @@ pub(crate) fn plan(fleet: &Fleet, observed: &ObservedState, now: Timestamp) -> P
     planner.finish()
 }
 
-/// Makes the same plan by looking at some apps only. These must be all that were `active` in the plan before, and all
-/// of which something has changed since, in the fleet or in what is observed.
+/// Produces the same plan as `plan` from a subset of the apps. `names` must include every app that was `active` in the
+/// previous plan, and every app whose fleet state or observed state has changed since.
 pub(crate) fn plan_apps(
     fleet: &Fleet,
     observed: &ObservedState,
@@ -91,7 +91,7 @@ pub(crate) fn plan_apps(
     planner.finish()
 }
 
-/// A plan in the making.
+/// Builds a `Plan` one app at a time.
 struct Planner<'a> {
     fleet: &'a Fleet,
     observed: &'a ObservedState,
@@ -129,7 +129,7 @@ impl<'a> Planner<'a> {
     }
 }
 
-/// Number of apps that may still begin to shift now.
+/// Number of additional apps that may start shifting traffic in this round.
 struct ShiftBudget(usize);
 
 impl ShiftBudget {
@@ -186,7 +186,7 @@ fn collect_assignments<'a>(
     }
 }
 
-/// What one node is asked to do with one generation.
+/// The assignment of one generation to one node.
 struct DesiredState<'a> {
     node: NodeId,
     generation: GenerationId,
@@ -204,7 +204,7 @@ struct AppView<'a> {
     placement_inputs: &'a OnceCell<PlacementInputs>,
 }
 
-/// What a placement depends on besides the app. It is the same for all apps of a plan, and seldom needed.
+/// Inputs of placement that are the same for all apps in a plan. Computed lazily, because they are rarely needed.
 struct PlacementInputs {
     live: BTreeSet<NodeId>,
     lost: BTreeSet<NodeId>,
@@ -214,7 +214,7 @@ struct PlacementInputs {
 enum NodeLiveness<'a> {
     Live(&'a ObservedNode),
     Down,
-    /// This leader is new; the node may not have found it yet.
+    /// The leader was elected recently, and the node may not have found it yet.
     Unknown,
 }
 
@@ -227,7 +227,7 @@ impl<'a> AppView<'a> {
         }
     }
 
-    /// Report of a live node on a generation; `None` if the node is down or does not know it.
+    /// Returns a node's report on a generation; `None` if the node is not live or does not report that generation.
     fn report(&self, node: NodeId, generation: GenerationId) -> Option<&'a GenerationReport> {
         self.observed.live(node)?.generations.get(&(self.name.clone(), generation)).map(AsRef::as_ref)
     }
@@ -255,25 +255,25 @@ impl<'a> AppView<'a> {
         is_rolling_out || self.assigned.iter().any(is_pending)
     }
 
-    /// Whether the node's last report is from after the assignment. False while it may be older.
+    /// Whether the node is live and had applied the assignment when it sent its last report.
     fn has_applied(&self, node: NodeId, assignment: &Assignment) -> bool {
         self.observed.live(node).is_some_and(|report| report.applied_index >= assignment.index)
     }
 
-    /// Whether the node serves some generation of the app, and well.
+    /// Whether the node serves a healthy generation of the app.
     fn is_serving_healthy(&self, node: NodeId) -> bool {
         let on_node = self.assigned.iter().filter(|entry| entry.node == node);
         let mut reports = on_node.filter_map(|entry| self.report(node, entry.generation));
         reports.any(|report| report.readiness == Readiness::Serving && report.is_healthy())
     }
 
-    /// Whether the node gives its apps back now.
+    /// Whether the node's apps must be removed from it: its drain has finished, or it has left the cluster.
     fn is_leaving(&self, node: NodeId) -> bool {
         self.fleet.members.get(&node).is_none_or(|member| member.is_releasing_apps())
     }
 
-    /// Whether the node does not count although nothing is taken from it either: it is lost, or on its way out and
-    /// still serves.
+    /// Whether the node keeps its assignments but does not count as a replica: it is lost, or it is draining and still
+    /// serving.
     fn is_excluded(&self, node: NodeId) -> bool {
         let is_draining = self.fleet.members.get(&node).is_some_and(|member| !member.wants_traffic());
         (is_draining && !self.is_leaving(node)) || self.observed.is_lost(node)
@@ -287,7 +287,7 @@ impl<'a> AppView<'a> {
         })
     }
 
-    /// How long something has lasted since `since`, not counting the time before the node came back.
+    /// Returns the time elapsed since `since`, excluding any time before the node last came back up.
     fn elapsed_while_live(&self, since: Timestamp, node: &ObservedNode) -> Duration {
         self.now.since(since).min(node.live_for)
     }

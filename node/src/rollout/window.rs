@@ -1,8 +1,8 @@
-//! Measures what the generations of a rollout did since a node took its current share.
+//! Measures the traffic of a rollout's two generations since a node got its current traffic share.
 //!
-//! This is soft state of the leader: the nodes report totals, and the difference since the step began is what a gate
-//! compares. A new leader opens its windows anew, and a bake counts only as far as its window goes, so what nobody
-//! has seen promotes nothing.
+//! This is soft state on the leader: nodes report cumulative counters, and the gate compares their increase since the
+//! step began. A new leader opens new windows, and a bake counts only for the length of its window, so unobserved time
+//! never promotes a generation.
 
 use std::collections::BTreeMap;
 
@@ -21,19 +21,19 @@ pub(crate) struct BakeWindows {
 
 struct OpenWindow {
     generation: GenerationId,
-    /// When the step began; another step opens another window.
+    /// When the rollout step began. Each step gets a new window.
     since: Timestamp,
     opened_at: Timestamp,
     new: GenerationStats,
-    /// Totals of the old generation on every node: where the new generation has a whole node, the old one is compared
-    /// elsewhere.
+    /// Counters of the old generation on every node when the window opened. If the new generation has all of a node's
+    /// traffic, the comparison uses the other nodes.
     old: BTreeMap<NodeId, GenerationStats>,
-    /// Steady rate of the app on every node that the rollout had not reached yet.
+    /// Baseline minimum request rate of the app on each node that the rollout had not reached when the window opened.
     untouched: BTreeMap<NodeId, u64>,
 }
 
 impl BakeWindows {
-    /// Current windows of all nodes on which one of these apps bakes. Windows of other apps are dropped.
+    /// Updates and returns the windows of all nodes on which one of `apps` is baking. Windows of other apps are dropped.
     pub(crate) fn update<'a>(
         &mut self,
         fleet: &Fleet,
@@ -106,7 +106,7 @@ fn stats_of(reports: &NodeReports, node: NodeId, app: &AppName, generation: Gene
     report.cloned().unwrap_or_default()
 }
 
-/// The difference of two totals. If they went down, the node has started again and counts from 0.
+/// Returns the increase of cumulative counters. If they decreased, the node has restarted and counts from 0.
 fn delta(now: &GenerationStats, earlier: &GenerationStats) -> GenerationStats {
     if now.requests < earlier.requests {
         return now.clone();

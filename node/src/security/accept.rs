@@ -1,4 +1,4 @@
-//! The beginning of each connection to the cluster port: its first byte tells TLS from clear text.
+//! Accepts connections on the cluster port. The first byte distinguishes TLS from plaintext.
 
 use std::{
     io,
@@ -33,28 +33,29 @@ use super::{
     verify::MemberVerifier,
 };
 
-/// A handshake in TLS begins with this record (RFC 8446 §5.1); HTTP/2 in clear text with the `P` of its preface.
+/// The content type of the record that starts a TLS handshake (RFC 8446 §5.1). Plaintext HTTP/2 starts with the `P` of
+/// its preface.
 const TLS_HANDSHAKE_RECORD: u8 = 22;
 /// How long a connection may take from accept to the end of the handshake before it is closed.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Most connections whose callers are not identified yet. Further ones wait to be accepted.
+/// Maximum number of connections whose callers are not identified yet. Further ones wait in the listen backlog.
 const HANDSHAKES_MAX: usize = 1_024;
 
-/// A connection that is ready for calls: its handshake, if any, is over.
+/// A connection that is ready for RPCs: its TLS handshake, if any, is complete.
 pub(crate) struct AcceptedStream {
     stream: Either<TcpStream, Box<TlsStream<TcpStream>>>,
     connection: ConnectionInfo,
-    /// The limited stay of a stranger; `None` = the caller is known.
+    /// The limits on an unauthenticated connection; `None` if the caller is authenticated.
     preauth: Option<PreauthGuard>,
 }
 
-/// The stay of a stranger.
+/// Holds the permit of an unauthenticated connection, and the deadline at which it is closed.
 struct PreauthGuard {
     _permit: Permit,
     deadline: Pin<Box<Sleep>>,
 }
 
-/// Accepts connections and yields each once its handshake is over; one that is slow holds up no other.
+/// Accepts connections and yields each once its handshake is complete. A slow handshake does not block the others.
 pub(crate) fn incoming(
     listener: TcpListener,
     authz: AuthzLayer,
@@ -74,7 +75,7 @@ struct Acceptor {
 impl Acceptor {
     async fn next(mut self) -> Option<(io::Result<AcceptedStream>, Self)> {
         loop {
-            // Cancel-safe: a connection is accepted or is still there, and those that begin stay where they are.
+            // Cancel-safe: a connection is either accepted or stays in the backlog, and pending handshakes stay in the set.
             tokio::select! {
                 accepted = self.listener.accept(), if self.handshakes.len() < HANDSHAKES_MAX => match accepted {
                     Ok((stream, remote)) => self.start_handshake(stream, remote),
@@ -105,15 +106,15 @@ async fn handshake_and_authenticate(
     let mut conn = match timeout(HANDSHAKE_TIMEOUT, handshake(stream, remote)).await {
         Ok(Ok(conn)) => conn,
         Ok(Err(err)) => {
-            debug!(%remote, error = %err, "connection ended before it began");
+            debug!(%remote, error = %err, "connection failed during the handshake");
             return None;
         }
         Err(_) => {
-            debug!(%remote, "connection said nothing");
+            debug!(%remote, "handshake timed out");
             return None;
         }
     };
-    // Outside the timeout, which is for the client: this takes long only if the machine is busy.
+    // Not covered by the timeout, which limits the client: this lookup is slow only if the machine is busy.
     if !authz.is_authenticated(&conn.connection) {
         conn.connection.origin = Origin::of(local, remote).await;
     }
@@ -121,7 +122,7 @@ async fn handshake_and_authenticate(
         return Some(conn);
     }
     let Some(_permit) = permit.acquire_unauthenticated() else {
-        debug!(%remote, "too many strangers are here");
+        debug!(%remote, "too many unauthenticated connections");
         return None;
     };
     Some(AcceptedStream {
@@ -131,7 +132,7 @@ async fn handshake_and_authenticate(
 }
 
 async fn handshake(stream: TcpStream, remote: SocketAddr) -> io::Result<AcceptedStream> {
-    // Without this an answer, which is several frames, waits for the peer's delayed acknowledgement, 40 ms.
+    // Without this a response, which consists of several frames, waits 40 ms for the peer's delayed ACK.
     stream.set_nodelay(true)?;
     let mut first = [0];
     if stream.peek(&mut first).await? == 0 {
@@ -142,8 +143,8 @@ async fn handshake(stream: TcpStream, remote: SocketAddr) -> io::Result<Accepted
             ConnectionInfo { remote, credentials: ClientCredentials::Anonymous, origin: Origin::Unknown };
         return Ok(AcceptedStream { stream: Either::Left(stream), connection, preauth: None });
     }
-    let identity =
-        super::identity().ok_or_else(|| io::Error::other("TLS, and this node has no certificate"))?;
+    let identity = super::identity()
+        .ok_or_else(|| io::Error::other("the client uses TLS, but this node has no certificate"))?;
     let stream = TlsAcceptor::from(identity.server.clone()).accept(stream).await?;
     let credentials = match stream.get_ref().1.peer_certificates().and_then(<[_]>::split_first) {
         Some((certificate, intermediates)) => certificate_credentials(&identity, certificate, intermediates)?,
@@ -185,7 +186,7 @@ impl AsyncRead for AcceptedStream {
         if let Some(preauth) = &mut self.preauth
             && preauth.deadline.as_mut().poll(context).is_ready()
         {
-            // As if the stranger had gone.
+            // Return EOF, as if the client had closed the connection.
             return Poll::Ready(Ok(()));
         }
         Pin::new(&mut self.stream).poll_read(context, buffer)

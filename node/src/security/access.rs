@@ -1,6 +1,7 @@
-//! Ends open streams when the access that they were opened with has ended or changed.
+//! Terminates open streams when the access with which they were opened is revoked or changed.
 //!
-//! The gate records an [`Access`] for every call and wraps the response, so no handler has to check anything.
+//! The authorization layer records an [`Access`] for every call and wraps the response, so handlers need no checks of
+//! their own.
 
 use std::{
     pin::Pin,
@@ -25,17 +26,17 @@ use crate::server::error::status;
 /// How often the access of an open stream is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a call was authorized with.
+/// The credential and the user with which a call was authorized.
 #[derive(Clone, Debug)]
 pub(crate) struct Access {
     credential: Credential,
-    /// The user who made the call, as the fleet had it then.
+    /// The user who made the call, with the permissions at that time.
     user: Option<(String, User)>,
 }
 
 #[derive(Clone, Debug)]
 pub(super) enum Credential {
-    /// A connection to the cluster port, and who was at its other end: the user, or a node that forwards the call.
+    /// A connection to the cluster port, and its authenticated peer: the user, or a node that forwards the call.
     Connection(ConnectionInfo, Caller),
     /// The id of a bearer token.
     Token(String),
@@ -48,14 +49,14 @@ pub(super) enum Credential {
 enum EndReason {
     Revoked,
     PermissionsChanged,
-    /// The client should open the stream again, which decides whether it still may.
+    /// The client should reopen the stream, which authorizes it again.
     Reauthenticate,
 }
 
-/// A response body that ends with an error status when its access does.
+/// A response body that ends with an error status when the caller's access ends.
 struct RevocableBody {
     body: Body,
-    /// `None` once it has ended the body.
+    /// Resolves when the access ends; `None` once the body has been terminated.
     ended: Option<BoxFuture<'static, Status>>,
 }
 
@@ -70,7 +71,7 @@ impl Access {
         Self { credential, user }
     }
 
-    /// Decides whether the access has ended. `identify` says who is at the other end of a connection now. PURE.
+    /// Checks whether the access has ended. `identify` authenticates a connection against the current state. PURE.
     fn check(
         &self,
         (fleet, is_secured, now): (Option<&Fleet>, bool, Clocks),
@@ -94,7 +95,7 @@ impl Access {
                 (_, Caller::Nobody(AuthError::Fleet)) => Err(EndReason::Reauthenticate),
                 (Caller::User { name: before, .. }, Caller::User { name, .. }) if *before == name => user,
                 (Caller::User { .. }, _) => Err(EndReason::Revoked),
-                // This node may lag behind the one that forwarded the call, which has the last word.
+                // This node may lag behind the forwarding node, whose decision is authoritative.
                 (Caller::Node(_), Caller::Node(_)) => user.map_err(|_| EndReason::Reauthenticate),
                 (before, caller) if *before == caller => Ok(()),
                 (_, _) => Err(EndReason::Reauthenticate),
@@ -131,7 +132,7 @@ impl From<EndReason> for Status {
             EndReason::Revoked => (
                 Code::Unauthenticated,
                 "access has ended: the user was removed, or the token or certificate has expired or was revoked",
-                "an admin of the cluster can give a new token with `flotilla cluster user add`",
+                "a cluster admin can issue a new token with `flotilla cluster user add`",
             ),
             EndReason::PermissionsChanged => {
                 (Code::PermissionDenied, "the permissions of the user have changed", "run the command again")

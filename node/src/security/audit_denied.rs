@@ -1,4 +1,4 @@
-//! Changes that somebody was refused before they came to the log. The audit has them, too.
+//! Records in the audit log the changes that were denied before they reached the Raft log.
 
 use std::sync::Arc;
 
@@ -13,11 +13,14 @@ use super::{
 };
 use crate::{replica::Replica, server::error::ApiError};
 
-/// Notes per second about the callers of one address: each of them costs a log entry.
+/// Limits the audit entries per second and client address, because each one costs a Raft log entry.
 static AUDIT_LIMITER: RateLimiter = RateLimiter::new(2);
 
-/// Reports a refused change to the leader for the audit, without waiting for the answer.
-#[allow(clippy::disallowed_methods, reason = "the task is one call with a deadline, and nobody waits for it")]
+/// Reports a denied change to the leader for the audit log, without waiting for the response.
+#[allow(
+    clippy::disallowed_methods,
+    reason = "the task is one call with a deadline, and its result is not needed"
+)]
 pub(crate) fn audit_denial(replica: &Arc<Replica>, principal: &Principal, what: String, reason: String) {
     if replica.fleet().trust.is_none() || AUDIT_LIMITER.is_exhausted(principal.from) {
         return;
@@ -26,7 +29,7 @@ pub(crate) fn audit_denial(replica: &Arc<Replica>, principal: &Principal, what: 
     let (replica, principal) = (replica.clone(), principal.to_string());
     tokio::spawn(async move {
         if let Err(status) = send_to_leader(&replica, principal, what, reason).await {
-            warn!(error = status.message(), "the audit lacks a change that was refused");
+            warn!(error = status.message(), "failed to record a denied change in the audit log");
         }
     });
 }
@@ -48,7 +51,7 @@ async fn send_to_leader(
     }
 }
 
-/// Writes a refused change to the log, for the audit. Only the leader can do this.
+/// Appends a denied change to the Raft log, for the audit log. Only the leader can do this.
 pub(crate) async fn append(
     replica: &Replica,
     who: String,
@@ -56,11 +59,11 @@ pub(crate) async fn append(
     reason: String,
 ) -> Result<(), ApiError> {
     let change = Box::new(Change::Trust(TrustChange::Refused { what, why: reason }));
-    // Its answer is the refusal.
+    // The state machine returns the denial as its result, which is ignored.
     replica.propose(None, Change::By { who, change }).await.map(drop)
 }
 
-/// What a call would have changed, in words; `None` for one that changes nothing. PURE.
+/// Describes the change that a method makes, such as `apply apps`; `None` for a read-only method. PURE.
 pub(super) fn describe_change(method: Method) -> Option<String> {
     let changes = match roles::permission_for(method) {
         Permission::Role(role) => role > Role::Viewer && !matches!(method, Method::ClusterWatchAudit),

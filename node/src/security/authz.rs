@@ -1,4 +1,4 @@
-//! Decides in front of all services whether a call may go on, by who calls and what is called.
+//! The authorization layer in front of all gRPC services. It allows or denies each call based on its caller and method.
 
 use std::{
     net::IpAddr,
@@ -34,11 +34,12 @@ use crate::{
     server::error::{ApiError, status},
 };
 
-/// The metadata key that names the first caller, in calls that a node passes on.
+/// The metadata key that identifies the original caller of a forwarded call.
 const CALLER_HEADER: &str = "flotilla-caller";
-/// Calls of one address per second that strangers may make: to be let in, or to get a certificate.
+/// Limits the calls per second and address of unauthenticated clients, which may only join or get a certificate.
 static PREAUTH_LIMITER: RateLimiter = RateLimiter::new(20);
-/// Largest call of a stranger, in bytes. That of a node with a hundred labels has a few KiB.
+/// Maximum request size of an unauthenticated client, in bytes. The join request of a node with a hundred labels has a
+/// few KiB.
 const PREAUTH_BODY_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Clone)]
@@ -90,12 +91,13 @@ impl<S: Service<Request<Body>, Response = Response<Body>>> Service<Request<Body>
     }
 }
 
-/// Counts the response to a call of a user when it begins, and ties it to the user's access.
+/// Records the response to a user's call in the metrics when its headers are ready, and makes its body end when the
+/// user's access does.
 fn response_hook<E>(call: Option<(Method, AuthzLayer, Access)>) -> ResponseHook<E> {
     Box::new(move |response| {
         let Some((method, authz, access)) = call else { return response };
         let response = response?;
-        // Only a refusal says so before its end.
+        // Only an immediate error has its status in the headers; otherwise the status is in the trailers.
         metrics::record_admin_request(
             method,
             Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code()),
@@ -105,7 +107,7 @@ fn response_hook<E>(call: Option<(Method, AuthzLayer, Access)>) -> ResponseHook<
 }
 
 impl AuthzLayer {
-    /// Whether the caller on this connection may do more than ask to be let in.
+    /// Whether the caller on this connection may do more than join or get a certificate.
     pub(super) fn is_trusted(&self, connection: &ConnectionInfo) -> bool {
         match self.authenticate_peer(connection) {
             Caller::Anyone
@@ -122,14 +124,14 @@ impl AuthzLayer {
         !matches!(self.authenticate_peer(connection), Caller::Anyone | Caller::Nobody(_))
     }
 
-    /// Identifies the other end of a connection, by the fleet that this node has now.
+    /// Authenticates the peer of a connection against this node's current cluster state.
     pub(super) fn authenticate_peer(&self, connection: &ConnectionInfo) -> Caller {
         let fleet = self.shared.fleet();
         let caller = authenticate(connection, self.shared.is_secured(), fleet.as_deref(), self.now());
         if !matches!(caller, Caller::Left(_) | Caller::Returning(_)) {
             return caller;
         }
-        // The history that this node has given up may have removed the node that leads it now.
+        // The history that this node abandoned when it rejoined may have removed its current leader.
         self.shared
             .fleet_after_rejoin()
             .map_or(caller, |fleet| authenticate(connection, true, Some(&fleet), self.now()))
@@ -140,15 +142,15 @@ impl AuthzLayer {
         Clocks { wall: clock::now(), fleet }
     }
 
-    /// Refuses a call that its caller may not make; otherwise stores the caller in the extensions of the request.
+    /// Authenticates and authorizes a call, and stores the caller in the request extensions.
     fn check(&self, request: &mut Request<Body>) -> Result<Access, Box<Status>> {
         let AuthenticatedCaller(principal, access) =
             match request.extensions_mut().remove::<AuthenticatedCaller>() {
-                // An HTTP stream makes many calls with what it was opened with.
+                // An HTTP stream makes many calls with the credentials that it was opened with.
                 Some(authenticated) => self.check_access(&authenticated.1).map(|()| authenticated)?,
                 None => self.identify(request)?,
             };
-        // A path that no service has is refused as one that nobody may call, so strangers learn nothing from it.
+        // An unknown path is denied like a forbidden one, so unauthenticated clients cannot probe for methods.
         let permission = roles::permission_for_path(request.uri().path());
         if permission == Permission::Public && matches!(principal.caller, Caller::Nobody(_)) {
             apply_preauth_limits(request, principal.from)?;
@@ -158,21 +160,21 @@ impl AuthzLayer {
         Ok(access)
     }
 
-    /// Identifies the caller by the connection or, if another node passes the call on, by whom that node names.
+    /// Identifies the caller from the connection or, if another node forwarded the call, from its metadata.
     fn identify(&self, request: &mut Request<Body>) -> Result<AuthenticatedCaller, Box<Status>> {
         let connection = request.extensions().get::<ConnectionInfo>().cloned();
         let connection =
-            connection.ok_or_else(|| Box::new(Status::internal("a call without a connection")))?;
+            connection.ok_or_else(|| Box::new(Status::internal("the request has no connection info")))?;
         let peer = self.authenticate_peer(&connection);
         if connection.origin == Origin::Proxied {
             reject_proxied(&peer, Method::from_path(request.uri().path()))?;
         }
         let principal = match (&peer, request.headers_mut().remove(CALLER_HEADER)) {
-            // A member says for whom it asks. What others say of themselves is nothing.
+            // Only a member is trusted to name the original caller. The header is ignored from anyone else.
             (Caller::Node(_), Some(forwarded)) => parse_caller(&forwarded).ok_or_else(|| {
                 Box::new(Status::unavailable("failed to parse the caller of a forwarded call"))
             })?,
-            // In an open cluster nodes cannot be told from other callers, who must not pass for a local program.
+            // An insecure cluster cannot distinguish nodes from other callers, which must not pose as a local program.
             (Caller::Anyone, Some(forwarded)) => parse_caller(&forwarded)
                 .filter(|forwarded| !matches!(forwarded.caller, Caller::Machine(_)))
                 .map_or_else(
@@ -199,7 +201,7 @@ impl AuthzLayer {
             return Ok(());
         };
         if matches!(denied, DenyReason::Role { .. } | DenyReason::ConfinedToTeam | DenyReason::Removed) {
-            info!(who = %principal, call, "call refused");
+            info!(who = %principal, call, "call denied");
         }
         let fleet = self.shared.fleet();
         let cluster = fleet.map_or_else(String::new, |fleet| format!(" {}", fleet.cluster.name));
@@ -213,12 +215,13 @@ impl AuthzLayer {
     }
 }
 
-/// Refuses the calls for which reaching the port, or coming from this machine's address, would be enough.
+/// Rejects the proxied calls that would be authorized merely by reaching the port, or by coming from this machine's
+/// address.
 fn reject_proxied(peer: &Caller, method: Option<Method>) -> Result<(), Box<Status>> {
     match (peer, method) {
         (Caller::Anyone, Some(_)) | (_, Some(Method::ClusterAdmit)) => Err(Box::new(status(
             Code::PermissionDenied,
-            "this call came through an app on the node's own machine, and is not accepted that way",
+            "this call was proxied by an app on the node's own machine, which is not allowed",
             "E0615",
             "connect to the cluster port directly",
         ))),
@@ -226,7 +229,7 @@ fn reject_proxied(peer: &Caller, method: Option<Method>) -> Result<(), Box<Statu
     }
 }
 
-/// Limits the rate and the size of a stranger's calls.
+/// Limits the rate and the size of an unauthenticated client's calls.
 fn apply_preauth_limits(request: &mut Request<Body>, from: IpAddr) -> Result<(), Box<Status>> {
     if PREAUTH_LIMITER.is_exhausted(from) {
         if !matches!(
@@ -263,7 +266,7 @@ pub(crate) fn check_rate_limit<T>(
 }
 
 fn rate_limited(from: IpAddr) -> Status {
-    let message = format!("too many calls come from {from} without a certificate");
+    let message = format!("too many calls from {from} without a certificate");
     status(Code::Unavailable, &message, "E0610", "try again in a second")
 }
 
@@ -277,13 +280,13 @@ fn parse_caller(value: &HeaderValue) -> Option<Principal> {
     serde_json::from_slice(value.as_bytes()).ok()
 }
 
-/// Parses the metadata in which another node names the first caller, and drops the result; for fuzzing.
+/// Parses the metadata value that identifies the original caller, and drops the result. For fuzzing.
 #[cfg(any(test, fuzzing))]
 pub(crate) fn fuzz_caller_header(bytes: &[u8]) {
     drop(HeaderValue::from_bytes(bytes).map(|value| parse_caller(&value)));
 }
 
-/// Names the first caller in the metadata of a request that is passed on to another node.
+/// Adds the original caller to the metadata of a request that is forwarded to another node.
 pub(crate) fn propagate_caller<T>(request: &mut tonic::Request<T>) {
     let value =
         request.extensions().get::<Principal>().and_then(|principal| serde_json::to_string(principal).ok());
@@ -292,23 +295,24 @@ pub(crate) fn propagate_caller<T>(request: &mut tonic::Request<T>) {
     }
 }
 
-/// Words a refusal: what is missing, and who can give it. All is in one sentence, as most programs show nothing else.
+/// Builds the error for a denied call. The message says both what is missing and who can provide it, because most
+/// clients show nothing else.
 fn denial_status(cluster: &str, denied: DenyReason) -> Status {
     use tonic::Code::{PermissionDenied, Unauthenticated};
-    const CERTIFICATE_HINT: &str = "`flotilla cluster user add` gives a token, and `flotilla context add` gets the certificate for it; on \
-                         a node's own machine root and its user need none";
-    let prefix = format!("cluster{cluster} is closed");
+    const CERTIFICATE_HINT: &str = "`flotilla cluster user add` issues a token, and `flotilla context add` exchanges it for a certificate; \
+                         on a node's own machine, root and the node's user need none";
+    let prefix = format!("cluster{cluster} requires authentication");
     match denied {
         DenyReason::Unauthenticated(AuthError::Certificate) => status(
             Unauthenticated,
-            &format!("{prefix}: this call needs a certificate, which an admin of the cluster can give"),
+            &format!("{prefix}: this call needs a client certificate, which a cluster admin can issue"),
             "E0601",
             CERTIFICATE_HINT,
         ),
         DenyReason::Unauthenticated(AuthError::Ownership(user)) => status(
             Unauthenticated,
             &format!(
-                "{prefix}: user {user} of this machine needs a certificate, which an admin of the cluster can give, or to be root"
+                "{prefix}: local user {user} must be root or have a client certificate, which a cluster admin can issue"
             ),
             "E0601",
             CERTIFICATE_HINT,
@@ -316,8 +320,8 @@ fn denial_status(cluster: &str, denied: DenyReason) -> Status {
         DenyReason::Unauthenticated(AuthError::KnownKey) => status(
             Unauthenticated,
             &format!(
-                "{prefix}: it does not know the certificate of this call, which is of another cluster or was taken away; an \
-                 admin of the cluster can give a new one"
+                "{prefix}: the client certificate is unknown, because it is from another cluster or was revoked; a \
+                 cluster admin can issue a new one"
             ),
             "E0602",
             CERTIFICATE_HINT,
@@ -325,17 +329,15 @@ fn denial_status(cluster: &str, denied: DenyReason) -> Status {
         DenyReason::Unauthenticated(AuthError::Fleet) => ApiError::Starting.into(),
         DenyReason::Unauthenticated(AuthError::Time) => status(
             Unauthenticated,
-            &format!(
-                "{prefix}: the certificate of this call has expired; an admin of the cluster can give a new one"
-            ),
+            &format!("{prefix}: the client certificate has expired; a cluster admin can issue a new one"),
             "E0603",
             CERTIFICATE_HINT,
         ),
         DenyReason::Unauthenticated(AuthError::Token) => status(
             Unauthenticated,
             &format!(
-                "{prefix}: this request needs the token of a user, `Authorization: Bearer TOKEN`, which an admin of the \
-                 cluster can give"
+                "{prefix}: this request needs a user token in `Authorization: Bearer TOKEN`, which a cluster admin \
+                 can issue"
             ),
             "E0704",
             "`flotilla cluster user add NAME --role viewer` prints one",
@@ -343,37 +345,36 @@ fn denial_status(cluster: &str, denied: DenyReason) -> Status {
         DenyReason::Unauthenticated(AuthError::Presence) => status(
             Unauthenticated,
             &format!(
-                "cluster{cluster} is open, so it has no users, and this port answers only programs on the machine of the node"
+                "cluster{cluster} is insecure (no mTLS), so it has no users, and this port accepts only local clients"
             ),
             "E0705",
-            "`flotilla cluster secure` closes the cluster; `public = true` in [admin] of node.toml shows it to whoever \
-             reaches the port",
+            "`flotilla cluster secure` enables mTLS and users; `public = true` in [admin] of node.toml gives read access to \
+             anyone who can reach the port",
         ),
         DenyReason::Role { has, needs } => {
             let needed = match needs {
                 Permission::Role(role) => format!("the role {role}"),
                 Permission::Public | Permission::Member | Permission::MemberOrFormer => {
-                    "to be a node".to_owned()
+                    "a node identity".to_owned()
                 }
             };
-            let message = format!(
-                "this needs {needed}, and the caller is {has}; an admin of the cluster can change that"
-            );
+            let message =
+                format!("this needs {needed}, and the caller is {has}; a cluster admin can change that");
             status(PermissionDenied, &message, "E0604", CERTIFICATE_HINT)
         }
         DenyReason::ConfinedToTeam => status(
             PermissionDenied,
-            "this concerns the whole fleet, and the caller is confined to a team",
+            "this call affects the whole fleet, and the caller is confined to a team",
             "E0604",
-            "a user outside teams can do it; `flotilla team list` shows your team",
+            "a user without a team can run it; `flotilla team list` shows your team",
         ),
         DenyReason::Removed => status(
             PermissionDenied,
             &format!(
-                "cluster{cluster} has removed this node; it comes back with an empty data directory, as a new one"
+                "cluster{cluster} has removed this node; it can join again as a new node with an empty data directory"
             ),
             "E0605",
-            "`flotilla cluster join`, from where somebody has a certificate, lets it in again",
+            "to add it again, run `flotilla cluster join` from a machine that has a client certificate",
         ),
     }
 }

@@ -1,4 +1,4 @@
-//! What a closed cluster begins with: its authority, its nodes, and the one who made it.
+//! Bootstraps the security state of a cluster: its CA, its node keys and its first admin.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -16,20 +16,21 @@ use super::{
 };
 use crate::{clock, config::Config, replica::FIRST_NODE};
 
-/// File with what the first node of a closed cluster will write as its first command, in case it ends before that.
+/// File that holds the security state for the cluster's first command, in case the first node stops before it writes
+/// that command.
 const BOOTSTRAP_FILE: &str = "founding.json";
-/// The user that a cluster begins with.
+/// Name of the first user of a cluster.
 const FIRST_USER: &str = "admin";
 
-/// The user who makes a closed cluster, and how long the nodes that its first node names may join.
+/// The user who bootstraps a secured cluster, and how long the nodes in the first node's `[join]` addresses may join
+/// without a token.
 pub(crate) struct BootstrapAdmin {
-    /// Public key of the founder (SubjectPublicKeyInfo); `None` = the founder is on this machine and needs no
-    /// certificate.
+    /// The user's public key (SubjectPublicKeyInfo); `None` if the user is on this machine and needs no certificate.
     pub(crate) key: Option<Vec<u8>>,
     pub(crate) join_window: Duration,
 }
 
-/// What the founder gets.
+/// The certificates and invitations that are returned to the user who bootstraps a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BootstrapResult {
     pub(crate) ca_certificate: Vec<u8>,
@@ -38,7 +39,7 @@ pub(crate) struct BootstrapResult {
     pub(crate) invited: Vec<String>,
 }
 
-/// Makes an authority for these nodes, and a certificate for the one who asked.
+/// Creates the security state for these nodes with a new CA, and issues a certificate to the first admin.
 pub(super) fn initial_trust(
     cluster: &ClusterId,
     data_key: &DataKey,
@@ -53,7 +54,7 @@ pub(super) fn initial_trust(
         ..BootstrapResult::default()
     };
     if let Some(key) = admin {
-        let public = PublicKey::parse(key).context("read the key of the one who asks")?;
+        let public = PublicKey::parse(key).context("failed to parse the caller's public key")?;
         result.certificate =
             Signer::of(&trust, data_key)?.sign(CertSubject::User(FIRST_USER), &public, now)?;
         let user =
@@ -63,8 +64,8 @@ pub(super) fn initial_trust(
     Ok((trust, result))
 }
 
-/// Makes the authority of a new cluster, and this node its first member. What the fleet has to know of it is kept until it
-/// is in the log.
+/// Creates the CA of a new cluster, with this node as its first member. The security state is saved to a file, because
+/// it is not in the Raft log yet.
 pub(crate) fn bootstrap_cluster(
     config: &Config,
     cluster: &ClusterId,
@@ -87,7 +88,7 @@ pub(crate) fn bootstrap_cluster(
             tokens::new_invitation(invitee, limits, "`cluster init`", None, Clocks { wall: now, fleet: now });
         trust.invitations.insert("init".to_owned(), invitation);
     }
-    let public = PublicKey::parse(&secret.public_key()).context("read its own key")?;
+    let public = PublicKey::parse(&secret.public_key()).context("failed to parse the node's public key")?;
     let own = Signer::of(&trust, &data_key)?.sign(CertSubject::Node(&config.name), &public, now)?;
     let certificates = Certificates {
         own: Blob(own),
@@ -102,8 +103,8 @@ pub(crate) fn bootstrap_cluster(
     Ok(result)
 }
 
-/// Reads the keys, users and invitations for the first command of the cluster; `None` = the cluster is open.
+/// Reads the keys, users and invitations for the cluster's first command. Returns `None` for an insecure cluster.
 pub(crate) fn read_bootstrap_trust(config: &Config) -> anyhow::Result<Option<Trust>> {
     let text = identity::read(&config.data_dir, BOOTSTRAP_FILE)?;
-    text.map(|text| serde_json::from_slice(&text).context("read what the cluster begins with")).transpose()
+    text.map(|text| serde_json::from_slice(&text).context("failed to parse the bootstrap state")).transpose()
 }

@@ -1,4 +1,4 @@
-//! The certificates of a cluster: its authority, and what that signs for nodes and users.
+//! The cluster CA, and the certificates that it issues to nodes and users.
 
 use std::time::Duration;
 
@@ -14,19 +14,19 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use super::seal::DataKey;
 
-/// How far the start of a certificate's validity is dated back, because clocks differ.
+/// How far `notBefore` of a certificate is backdated, to allow for clock skew.
 const BACKDATE: Duration = Duration::from_secs(2 * 24 * 3600);
 const CA_LIFETIME: Duration = Duration::from_secs(3650 * 24 * 3600);
 pub(crate) const NODE_CERT_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
 const USER_CERT_LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
-/// What an ECDSA key on P-256 begins with as SubjectPublicKeyInfo (RFC 5480 §2); its point follows, uncompressed.
+/// The SubjectPublicKeyInfo prefix of an ECDSA P-256 key (RFC 5480 §2). The uncompressed point follows it.
 const P256_SPKI_PREFIX: [u8; 26] = [
     0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a, 0x86,
     0x48, 0xce, 0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,
 ];
 const POINT_BYTES: usize = 65;
 
-/// The authority that signs.
+/// The cluster CA with its decrypted key, ready to sign certificates.
 pub(crate) struct Signer {
     issuer: Issuer<'static, KeyPair>,
 }
@@ -38,8 +38,8 @@ pub(crate) enum CertSubject<'a> {
     User(&'a str),
 }
 
-/// The public half of somebody's key. A certificate for a key that one does not have is of no use, so nobody has to
-/// prove anything to get one.
+/// The public key of a node or user. A certificate is useless without the private key, so issuing one requires no proof
+/// of possession.
 pub(crate) struct PublicKey(Vec<u8>);
 
 impl PublicKey {
@@ -60,12 +60,12 @@ impl PublicKeyData for PublicKey {
     }
 }
 
-/// Makes the authority of a cluster.
+/// Generates a self-signed cluster CA.
 pub(crate) fn generate(cluster: &ClusterId, data_key: &DataKey, now: Timestamp) -> anyhow::Result<ClusterCa> {
-    let key = KeyPair::generate().context("make the key of the authority")?;
+    let key = KeyPair::generate().context("failed to generate the CA key")?;
     let mut params = ca_params(&common_name(cluster));
     set_validity(&mut params, now, CA_LIFETIME);
-    let certificate = params.self_signed(&key).context("sign the authority")?;
+    let certificate = params.self_signed(&key).context("failed to sign the CA certificate")?;
     Ok(ClusterCa {
         certificate: Blob(certificate.der().to_vec()),
         key: data_key.seal(key.serialized_der()),
@@ -73,7 +73,7 @@ pub(crate) fn generate(cluster: &ClusterId, data_key: &DataKey, now: Timestamp) 
     })
 }
 
-/// Makes the next authority of a cluster, cross-signed by the previous authority `before`.
+/// Generates the next cluster CA, cross-signed by the previous one.
 pub(crate) fn rotate(
     cluster: &ClusterId,
     data_key: &DataKey,
@@ -108,14 +108,14 @@ fn load(ca: &ClusterCa, data_key: &DataKey) -> anyhow::Result<(CertificateParams
 }
 
 impl Signer {
-    /// Opens the newest authority of the cluster, which is the one that signs.
+    /// Loads the newest cluster CA, which signs all new certificates.
     pub(crate) fn of(trust: &Trust, data_key: &DataKey) -> anyhow::Result<Self> {
-        let newest = trust.authorities.last().context("the cluster has no authority")?;
+        let newest = trust.authorities.last().context("the cluster has no CA")?;
         let (params, key) = load(newest, data_key)?;
         Ok(Self { issuer: Issuer::new(params, key) })
     }
 
-    /// Signs a certificate for the key of `holder`, and returns it as X.509 in DER.
+    /// Issues a certificate for the key of a node or user, and returns it as DER-encoded X.509.
     pub(crate) fn sign(
         &self,
         subject: CertSubject<'_>,
@@ -135,7 +135,7 @@ impl Signer {
         };
         params.distinguished_name = distinguished_name(name);
         set_validity(&mut params, now, lifetime);
-        Ok(params.signed_by(key, &self.issuer).context("sign a certificate")?.der().to_vec())
+        Ok(params.signed_by(key, &self.issuer).context("failed to sign the certificate")?.der().to_vec())
     }
 }
 

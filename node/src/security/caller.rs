@@ -1,4 +1,4 @@
-//! Who is at the other end of a connection.
+//! Authenticates the peer of a connection to the cluster port.
 
 use std::{
     fmt,
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::{KeyStatus, Origin, key_status_in};
 use crate::{clock, replica::Replica};
 
-/// Where a connection to the cluster port comes from, and what the caller showed.
+/// The source of a connection to the cluster port, and the credentials that the client presented.
 #[derive(Clone, Debug)]
 pub(crate) struct ConnectionInfo {
     pub(super) remote: SocketAddr,
@@ -31,18 +31,18 @@ impl ConnectionInfo {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ClientCredentials {
-    /// The caller showed a certificate, and has proven to own its key.
+    /// The client presented a certificate, and proved possession of its key.
     Certificate {
         key: KeyDigest,
-        /// Whether an authority of the cluster has signed the certificate for a node, and it has not expired.
+        /// Whether this is an unexpired node certificate signed by a cluster CA.
         is_node: bool,
         not_after: Timestamp,
     },
-    /// The caller showed no certificate.
+    /// The client presented no certificate.
     Anonymous,
 }
 
-/// The sender of a request, whichever node was asked. This travels with requests that nodes pass on.
+/// The original caller of a request. It is sent along when a node forwards the request to another node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Principal {
     pub(crate) caller: Caller,
@@ -52,7 +52,7 @@ pub(crate) struct Principal {
     pub(crate) key: Option<KeyDigest>,
 }
 
-/// Names the caller for the audit and for logs: `ann from 10.0.0.9`.
+/// Formats the caller for the audit log and for logs: `ann from 10.0.0.9`.
 impl fmt::Display for Principal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.caller {
@@ -72,11 +72,11 @@ impl fmt::Display for Principal {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Caller {
-    /// Any caller while the cluster is open or there is none yet: callers are not identified.
+    /// Any caller of an insecure cluster, or of a node without a cluster. Callers are not authenticated then.
     Anyone,
     /// Root or the user of the node, by uid, on the node's own machine. Both could read the node's key anyway.
     Machine(u32),
-    /// A member of the cluster; `None` = one that this node has not heard of yet.
+    /// A member of the cluster; `None` if it is not in this node's cluster state yet.
     Node(Option<NodeId>),
     User {
         name: String,
@@ -85,16 +85,16 @@ pub(crate) enum Caller {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         team: Option<String>,
     },
-    /// A node that left to come back as another one.
+    /// A node that has left and may rejoin under a new id.
     Returning(NodeId),
-    /// A node that was taken out.
+    /// A node that was removed from the cluster.
     Left(NodeId),
-    /// A caller who is not recognised, with the reason.
+    /// An unauthenticated caller, with the reason why authentication failed.
     Nobody(AuthError),
 }
 
 impl Caller {
-    /// The role whose calls the caller may make; `None` = the caller has no role.
+    /// The caller's effective role, if it has one.
     pub(crate) fn role(&self) -> Option<Role> {
         match self {
             Self::Anyone | Self::Machine(_) | Self::Node(_) => Some(Role::Admin),
@@ -105,28 +105,28 @@ impl Caller {
     }
 }
 
-/// What keeps somebody out. Nodes of version 0.2 read it in forwarded calls, and take a variant that they do not know for
-/// a call of the forwarding node itself: add none.
+/// Why authentication failed. Do not add variants: nodes of version 0.2 parse this in forwarded calls, and treat a call
+/// with an unknown variant as a call of the forwarding node itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AuthError {
-    /// The caller showed no certificate.
+    /// The caller presented no certificate.
     Certificate,
-    /// The caller showed no certificate, and is the local user with this uid: neither root nor the node's user.
+    /// The caller presented no certificate, and is the local user with this uid: neither root nor the node's user.
     Ownership(u32),
-    /// The cluster does not know the caller's key: it belongs to another cluster, or was removed.
+    /// The caller's key is not registered: it belongs to another cluster, or was removed.
     KnownKey,
     /// The caller's certificate has expired.
     Time,
-    /// This node has yet to learn whom the cluster knows; the caller may lack nothing.
+    /// This node has not loaded the cluster's keys and users yet, so the caller's credentials may be valid.
     Fleet,
-    /// The caller came over HTTP without a token.
+    /// The caller sent an HTTP request without a token.
     Token,
-    /// The caller came over HTTP from another machine to an open cluster, which has no users.
+    /// The caller sent an HTTP request from another machine to an insecure cluster, which has no users.
     Presence,
 }
 
-/// The current time on both clocks: certificates end by the time of day, and invitations by whichever clock
-/// says so first.
+/// The current time on the wall clock and on the fleet clock. Certificates expire by the wall clock, and invitations by
+/// whichever clock reaches their expiry first.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Clocks {
     pub(super) wall: Timestamp,
@@ -139,12 +139,12 @@ impl Clocks {
     }
 }
 
-/// Whether a user of this machine could read the node's key anyway.
+/// Whether a local user is root or the node's user, and so could read the node's key anyway.
 pub(super) fn is_privileged(uid: u32) -> bool {
     uid == 0 || uid == rustix::process::geteuid().as_raw()
 }
 
-/// Decides who is at the other end of a connection. `fleet` is `None` while this node has none. PURE.
+/// Authenticates the peer of a connection. `fleet` is `None` until this node has a cluster state. PURE.
 pub(super) fn authenticate(
     connection: &ConnectionInfo,
     is_secured: bool,

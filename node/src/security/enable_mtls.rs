@@ -1,9 +1,9 @@
-//! How an open cluster is closed while it serves.
+//! Enables mTLS in a running cluster without downtime, and rotates the cluster CA.
 //!
-//! First the fleet gets an authority, and each node makes itself a certificate; from then on nodes call each other over
-//! TLS where they can, and still refuse no caller. Once all of them are reached over TLS, they always use it. Once all
-//! of them know that, no connection in clear text is left between them, and the cluster is closed. Until then the
-//! closing can be called off.
+//! First the cluster gets a CA, and each node issues itself a certificate. From then on nodes connect to each other
+//! over TLS where possible, but reject no caller yet. Once all nodes are reachable over TLS, they always use it. Once
+//! all nodes have applied that step, no plaintext connection between them is left, and the cluster is secured. Until
+//! then the process can be canceled.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -37,7 +37,7 @@ use crate::{
 
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a node answers that is asked for its key.
+/// Handles the `Identify` RPC: returns this node's public keys.
 pub(crate) fn handle_identify(config: &Config) -> Result<v1::NodePublicKey, Status> {
     super::public_keys(config).map_err(internal_error)
 }
@@ -47,7 +47,7 @@ fn current_members(fleet: &Fleet) -> impl Iterator<Item = (NodeId, &Member)> {
     members.filter(|(_, member)| member.availability != Availability::Left)
 }
 
-/// Gives every member a certificate. Nobody is refused yet.
+/// Prepares the first step of enabling mTLS, after which every member has a certificate. No caller is rejected yet.
 pub(crate) async fn begin_mtls(
     replica: &Replica,
     config: &Config,
@@ -55,7 +55,7 @@ pub(crate) async fn begin_mtls(
 ) -> Result<(Change, BootstrapResult), Status> {
     let fleet = replica.fleet();
     if fleet.trust.as_ref().is_some_and(|trust| !trust.is_open) {
-        return Err(failed_precondition("the cluster is closed already"));
+        return Err(failed_precondition("the cluster is already secured"));
     }
     let data_key = DataKey::generate();
     let requests = current_members(&fleet).map(|(node, member)| async move {
@@ -64,7 +64,7 @@ pub(crate) async fn begin_mtls(
     let mut nodes = BTreeMap::new();
     for (node, name, key) in join_all(requests).await {
         let key = key.map_err(|reason| {
-            failed_precondition(&format!("node {name} does not say its key ({reason}): bring it back, or take it out with `flotilla node remove`"))
+            failed_precondition(&format!("failed to get the public key of node {name} ({reason}): bring the node back up, or remove it with `flotilla node remove`"))
         })?;
         let wrapped =
             node_key(&digest(&key.public_key), &Blob(key.exchange), &data_key).map_err(internal_error)?;
@@ -100,24 +100,24 @@ async fn fetch_public_key(
             Err("it is older than version 0.2: upgrade it".to_owned())
         }
         Ok(Err(status)) => Err(status.message().to_owned()),
-        Err(_) => Err("no answer".to_owned()),
+        Err(_) => Err("the request timed out".to_owned()),
     }
 }
 
-/// Members that are not reached over TLS, and why.
+/// Returns a line for each member that is not reachable over TLS, with the reason.
 pub(crate) async fn unreachable_over_tls(replica: &Replica) -> Result<Vec<String>, Status> {
     let fleet = replica.fleet();
     match &fleet.trust {
         None => {
             return Err(failed_precondition(
-                "nodes have no certificates yet: `flotilla cluster secure` begins with that",
+                "nodes have no certificates yet: `flotilla cluster secure` issues them first",
             ));
         }
         Some(trust) if !trust.is_open => return Ok(Vec::new()),
         Some(_) => {}
     }
     let Some(identity) = super::identity() else {
-        return Ok(vec!["this node makes its certificate".to_owned()]);
+        return Ok(vec!["this node has not issued its certificate yet".to_owned()]);
     };
     let others = current_members(&fleet).filter(|(node, _)| *node != replica.me());
     let identity = &identity;
@@ -127,12 +127,12 @@ pub(crate) async fn unreachable_over_tls(replica: &Replica) -> Result<Vec<String
             Ok(channel) => fetch_public_key(PeerClient::new(channel), replica, node).await.map(drop),
             Err(err) => Err(err.to_string()),
         };
-        result.err().map(|reason| format!("node {} is not reached over TLS: {reason}", member.name))
+        result.err().map(|reason| format!("node {} is not reachable over TLS: {reason}", member.name))
     });
     Ok(join_all(attempts).await.into_iter().flatten().collect())
 }
 
-/// Waits a while for all members to apply the log as far as this node, and returns a line for each that has not.
+/// Waits up to `PEER_TIMEOUT` for all members to reach this node's applied index, and returns a line for each that has not.
 pub(crate) async fn lagging_members(replica: &Replica) -> Vec<String> {
     let index = replica.fleet().index;
     let deadline = Instant::now() + PEER_TIMEOUT;
@@ -141,8 +141,9 @@ pub(crate) async fn lagging_members(replica: &Replica) -> Vec<String> {
             |node| replica.reports.last_report(node).is_some_and(|(_, report)| report.applied >= index);
         let fleet = replica.fleet();
         let others = current_members(&fleet).filter(|(node, _)| *node != replica.me() && !has_applied(*node));
-        let waiting: Vec<_> =
-            others.map(|(_, member)| format!("node {} has not heard of it", member.name)).collect();
+        let waiting: Vec<_> = others
+            .map(|(_, member)| format!("node {} has not applied the change yet", member.name))
+            .collect();
         if waiting.is_empty() || Instant::now() >= deadline {
             return waiting;
         }
@@ -150,12 +151,12 @@ pub(crate) async fn lagging_members(replica: &Replica) -> Vec<String> {
     }
 }
 
-/// Prepares the change that calls the closing of the cluster off. Fails unless the cluster is being closed.
+/// Prepares the change that cancels enabling mTLS. Fails unless mTLS is being enabled.
 pub(crate) fn cancel_mtls(replica: &Replica) -> Result<Change, Status> {
     match &replica.fleet().trust {
         Some(trust) if trust.is_open => Ok(Change::Trust(TrustChange::Reopen)),
-        Some(_) => Err(failed_precondition("the cluster is closed, and stays so")),
-        None => Err(failed_precondition("the cluster is open")),
+        Some(_) => Err(failed_precondition("the cluster is already secured, and mTLS cannot be disabled")),
+        None => Err(failed_precondition("the cluster is insecure (no mTLS)")),
     }
 }
 
@@ -164,12 +165,12 @@ fn failed_precondition(reason: &str) -> Status {
         tonic::Code::FailedPrecondition,
         reason,
         "E0611",
-        "`flotilla cluster status` shows where it stands",
+        "`flotilla cluster status` shows the current state",
     )
 }
 
-/// Makes a new authority and a new data key, or has the authority before it believed no more. Members make themselves new
-/// certificates either way.
+/// Prepares a CA rotation: generates a new CA and a new data key or, with `finish`, stops trusting the previous CA. In
+/// both cases the members reissue their certificates.
 pub(crate) fn rotate(replica: &Replica, finish: bool) -> Result<Change, Status> {
     let fleet = replica.fleet();
     let trust = require_mtls(fleet.trust.as_deref())?;

@@ -1,7 +1,8 @@
-//! Who sends a request of the HTTP API.
+//! Authenticates callers of the HTTP API.
 //!
-//! A caller shows the token of a user, or calls from the machine of the node, where the kernel says who calls. An open
-//! cluster has no users, so nobody can be known from elsewhere, and this port does not allow what port 7400 does.
+//! A caller presents a user's bearer token, or connects from the node's machine, where the kernel reports its uid. An
+//! insecure cluster has no users, so remote callers cannot authenticate; unlike port 7400, this port does not give them
+//! full access.
 
 use std::net::SocketAddr;
 
@@ -18,24 +19,24 @@ use super::{
     users::{require_mtls, verify_token},
 };
 
-/// Name in the audit for callers who may look only because `[admin] public` says so.
+/// The user name, as shown in the audit log, of callers who have read access only because `[admin] public` is set.
 const ANONYMOUS_USER: &str = "anybody";
 
-/// A request that has come over HTTP.
+/// The parts of an HTTP request that are needed to authenticate its caller.
 pub(crate) struct HttpAuthRequest<'a> {
-    /// Address of the node that the request reached.
+    /// The local address of the connection.
     pub(crate) local: SocketAddr,
     pub(crate) remote: SocketAddr,
-    /// Looked up once for each connection, when a request first needs it.
+    /// The origin of the connection, looked up once when a request first needs it.
     pub(crate) origin: &'a OnceCell<Origin>,
-    /// The token in `Authorization: Bearer`; `None` = the request has none.
+    /// The token in `Authorization: Bearer`, if any.
     pub(crate) token: Option<&'a str>,
-    /// No other program has passed the request on, and no other website can have caused it: who has the other end of the
-    /// connection means it.
+    /// Whether the request was not forwarded by a proxy and cannot be a cross-site request, so that it can be
+    /// attributed to the owner of the client socket.
     pub(crate) is_direct: bool,
 }
 
-/// The caller of a request, already identified. Only this node itself can put this into a request.
+/// The authenticated caller of a request. It is a request extension, so only this node itself can set it.
 #[derive(Clone, Debug)]
 pub(crate) struct AuthenticatedCaller(pub(crate) Principal, pub(crate) Access);
 
@@ -64,7 +65,7 @@ impl AuthzLayer {
         Ok(AuthenticatedCaller(Principal { caller, from, is_here: owner.is_some(), key: None }, access))
     }
 
-    /// Whether a caller may make this call, before anything else of it is read.
+    /// Checks that a caller may call this method, before the rest of the request is read.
     pub(crate) fn authorize_http(
         &self,
         AuthenticatedCaller(principal, _): &AuthenticatedCaller,
@@ -74,7 +75,7 @@ impl AuthzLayer {
     }
 }
 
-/// Decides who a caller without a token is. `owner` is the caller's uid on this machine, if known. PURE.
+/// Authenticates a caller without a token. `owner` is the caller's uid on this machine, if known. PURE.
 fn caller_without_token(is_secured: bool, owner: Option<u32>, is_public: bool) -> Caller {
     match owner {
         Some(_) if !is_secured => Caller::Anyone,
@@ -87,14 +88,15 @@ fn caller_without_token(is_secured: bool, owner: Option<u32>, is_public: bool) -
     }
 }
 
-/// The user whose token this is. It may be shown any number of times until it ends: only a certificate uses it up.
+/// Finds the user of a bearer token. The token can be presented any number of times until it expires; only exchanging
+/// it for a certificate uses it up.
 fn authenticate_token(
     fleet: Option<&Fleet>,
     token: &str,
     (request, now): (&HttpAuthRequest<'_>, Clocks),
 ) -> Result<(Caller, Credential), Status> {
     let trust = require_mtls(fleet.and_then(|fleet| fleet.trust.as_deref()))?;
-    // What is no token is as wrong as a wrong one, and guesses of both kinds are counted.
+    // A malformed token is treated like a wrong one, so that both count against the rate limit.
     let secret = token.parse::<Token>().map(|token| token.secret()).unwrap_or_default();
     let matches_secret = |invitee: &Invitee, hash: &KeyDigest| matches!(invitee, Invitee::User { secret, .. } if secret == hash);
     let invitation = verify_token(trust, (&secret, request.remote.ip()), now, matches_secret)?;

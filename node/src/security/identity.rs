@@ -1,4 +1,5 @@
-//! What this node shows of itself: its key, made here and never leaving, and the certificate that the cluster gave for it.
+//! This node's identity: its private key, which is generated locally and never leaves the node, and its certificate
+//! from the cluster CA.
 
 use std::{
     fs,
@@ -25,22 +26,22 @@ use super::verify::{self, MemberVerifier, OptionalClientVerifier};
 const DIRECTORY: &str = "trust";
 const KEY_FILE: &str = "node.key";
 const CERTIFICATES_FILE: &str = "certificates.json";
-/// HTTP/2, which all of gRPC is (RFC 7540 §3.3).
+/// The ALPN id of HTTP/2, which gRPC always uses (RFC 7540 §3.3).
 const ALPN: &[u8] = b"h2";
 
-/// The key of this node.
+/// The private key of this node.
 pub(crate) struct NodeSecret {
     key: KeyPair,
 }
 
-/// What the cluster gave this node for its key.
+/// This node's certificate, and the CA certificates that go with it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Certificates {
     /// The certificate of this node (X.509, DER).
     pub(crate) own: Blob,
-    /// The certificates of the authorities that sign for nodes and users of the cluster (X.509, DER).
+    /// The certificates of the CAs that sign for nodes and users of the cluster (X.509, DER).
     pub(crate) authorities: Vec<Blob>,
-    /// The certificate of the newest authority as the previous one signed it (X.509, DER); empty = there was none.
+    /// The newest CA's certificate, cross-signed by the previous CA (X.509, DER). Empty if there was no previous CA.
     #[serde(default)]
     pub(crate) cross: Blob,
     /// The chains for clients of the clusters that this one was restored from (X.509, DER). Presented, never trusted.
@@ -48,23 +49,24 @@ pub(crate) struct Certificates {
     pub(crate) predecessors: Vec<Blob>,
 }
 
-/// The key and the certificates of this node, with the TLS settings that are made from them.
+/// This node's key and certificates, and the TLS configurations built from them.
 pub(crate) struct Identity {
     pub(crate) secret: Arc<NodeSecret>,
     pub(crate) certificates: Certificates,
-    /// TLS settings of the cluster port. They let every caller in as far as the gate, which says what is missing.
+    /// TLS configuration of the cluster port. It accepts every client, so that the authorization layer can return a
+    /// helpful error.
     pub(crate) server: Arc<ServerConfig>,
-    /// TLS settings for calls to other nodes. They accept only members.
+    /// TLS configuration for connections to other nodes. It accepts only members.
     pub(crate) client: Arc<ClientConfig>,
 }
 
 impl NodeSecret {
-    /// Reads the key of this node from its data directory, or makes and stores it on first use.
+    /// Reads this node's key from its data directory, or generates and stores it on first use.
     pub(crate) fn load_or_generate(data_dir: &Path) -> anyhow::Result<Self> {
         if let Some(secret) = Self::read(data_dir)? {
             return Ok(secret);
         }
-        let key = KeyPair::generate().context("make the key of this node")?;
+        let key = KeyPair::generate().context("failed to generate the node key")?;
         write(data_dir, KEY_FILE, key.serialize_pem().as_bytes())?;
         Ok(Self { key })
     }
@@ -72,12 +74,13 @@ impl NodeSecret {
     pub(super) fn read(data_dir: &Path) -> anyhow::Result<Option<Self>> {
         let Some(pem) = read(data_dir, KEY_FILE)? else { return Ok(None) };
         let pem = String::from_utf8_lossy(&pem);
-        let key = KeyPair::from_pem(&pem)
-            .with_context(|| format!("read {}: it is damaged", path(data_dir, KEY_FILE).display()))?;
+        let key = KeyPair::from_pem(&pem).with_context(|| {
+            format!("failed to read {}: it is damaged", path(data_dir, KEY_FILE).display())
+        })?;
         Ok(Some(Self { key }))
     }
 
-    /// The public half of this node's key, as SubjectPublicKeyInfo in DER.
+    /// This node's public key, as DER-encoded SubjectPublicKeyInfo.
     pub(crate) fn public_key(&self) -> Vec<u8> {
         self.key.subject_public_key_info()
     }
@@ -86,7 +89,8 @@ impl NodeSecret {
         digest(&self.public_key())
     }
 
-    /// The key that opens what is wrapped for this node. It is derived from the node's key: there is one file to guard.
+    /// The X25519 key that unwraps the data key for this node. It is derived from the node key, so only one file must
+    /// be protected.
     pub(crate) fn exchange_key(&self) -> SecretKey {
         SecretKey::from_bytes(self.derive(b"flotilla exchange key\0"))
     }
@@ -107,8 +111,8 @@ pub(crate) fn digest(public: &[u8]) -> KeyDigest {
 impl Identity {
     pub(crate) fn new(secret: Arc<NodeSecret>, certificates: Certificates) -> anyhow::Result<Self> {
         let provider = verify::provider();
-        // With the authorities, by which who has only a token knows the cluster.
-        // Clients expect the newest CA in the third place of a longer chain, after one cross certificate.
+        // The chain includes the CAs, so that a client that has only a token can verify the cluster by its pin.
+        // Clients expect the newest CA at the third position of a longer chain, after one cross certificate.
         let mut predecessors = certificates.predecessors.iter();
         let cross =
             Some(&certificates.cross).filter(|cross| !cross.is_empty()).or_else(|| predecessors.next());
@@ -124,26 +128,26 @@ impl Identity {
             .with_protocol_versions(&[&TLS13])?
             .with_client_cert_verifier(Arc::new(OptionalClientVerifier::new(&issuers)))
             .with_single_cert(chain.clone(), key())
-            .context("use the certificate of this node")?;
+            .context("failed to load the node certificate")?;
         server.alpn_protocols = vec![ALPN.to_vec()];
         let mut client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(MemberVerifier::new(&certificates.authorities)?))
             .with_client_auth_cert(chain, key())
-            .context("use the certificate of this node")?;
+            .context("failed to load the node certificate")?;
         client.alpn_protocols = vec![ALPN.to_vec()];
         Ok(Self { secret, certificates, server: Arc::new(server), client: Arc::new(client) })
     }
 
-    /// Reads this node's identity; `None` = it has no certificate, so it belongs to no closed cluster.
+    /// Reads this node's identity. Returns `None` if it has no certificate, and so is not a member of a secured cluster.
     pub(crate) fn read(data_dir: &Path) -> anyhow::Result<Option<Self>> {
         let Some(text) = read(data_dir, CERTIFICATES_FILE)? else { return Ok(None) };
         let certificates = serde_json::from_slice(&text).with_context(|| {
-            format!("read {}: it is damaged", path(data_dir, CERTIFICATES_FILE).display())
+            format!("failed to read {}: it is damaged", path(data_dir, CERTIFICATES_FILE).display())
         })?;
         let secret = NodeSecret::read(data_dir)?.with_context(|| {
-            format!("{} is missing, and without it this node is nobody", path(data_dir, KEY_FILE).display())
+            format!("{} is missing, so this node cannot authenticate", path(data_dir, KEY_FILE).display())
         })?;
         Self::new(Arc::new(secret), certificates).map(Some)
     }
@@ -163,12 +167,12 @@ impl Identity {
         predecessors.iter().filter(verifies).map(|ca| flotilla_api::Token::pin_of(&ca.0)).collect()
     }
 
-    /// Removes the certificates of this node. The key stays: it is the node's, whatever cluster the node is in.
+    /// Removes this node's certificates. The key is kept, because it is independent of the cluster.
     pub(crate) fn remove_certificates(data_dir: &Path) -> anyhow::Result<()> {
         let path = path(data_dir, CERTIFICATES_FILE);
         match fs::remove_file(&path) {
             Err(err) if err.kind() != std::io::ErrorKind::NotFound => {
-                Err(err).with_context(|| format!("remove {}", path.display()))
+                Err(err).with_context(|| format!("failed to remove {}", path.display()))
             }
             Ok(()) | Err(_) => Ok(()),
         }
@@ -188,11 +192,11 @@ pub(super) fn read(data_dir: &Path, file: &str) -> anyhow::Result<Option<Vec<u8>
     match fs::read(&path) {
         Ok(bytes) => Ok(Some(bytes)),
         Err(err) if err.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(err) => Err(err).with_context(|| format!("read {}", path.display())),
+        Err(err) => Err(err).with_context(|| format!("failed to read {}", path.display())),
     }
 }
 
-/// Writes a file in the trust directory, whole or not at all, that only the node's user can read.
+/// Atomically writes a file in the trust directory that only the node's user can read.
 pub(super) fn write(data_dir: &Path, file: &str, bytes: &[u8]) -> anyhow::Result<()> {
     let path = path(data_dir, file);
     let temp_path = path.with_extension("new");
@@ -206,5 +210,5 @@ pub(super) fn write(data_dir: &Path, file: &str, bytes: &[u8]) -> anyhow::Result
         fs::rename(&temp_path, &path)?;
         fs::File::open(&directory)?.sync_all()
     };
-    write().with_context(|| format!("write {}", path.display()))
+    write().with_context(|| format!("failed to write {}", path.display()))
 }

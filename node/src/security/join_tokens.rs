@@ -1,4 +1,4 @@
-//! How nodes get into a closed cluster: by an invitation, or brought by somebody who may.
+//! Admits nodes to a secured cluster: with a join token or another invitation, or at the request of an admin.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -24,18 +24,19 @@ use crate::{
     server::error::{ApiError, rejected, status},
 };
 
-/// How long a node may take to come back as another one.
+/// How long a node that has removed itself may rejoin under a new id.
 const REJOIN_TTL: Duration = Duration::from_secs(24 * 3600);
-/// How long the lookup of an invited host name may take. A name that is not resolved in time invites nobody.
+/// Timeout for the DNS lookup of an invited host name. A name that is not resolved in time matches no address.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How a node comes in.
+/// The change that admits a node, and the key for which the node gets a certificate.
 pub(crate) struct Admission {
     pub(crate) change: Change,
     key: Option<PublicKey>,
 }
 
-/// Prepares the change that adds `member` to an open or a closed cluster. `who` is the node that asks.
+/// Prepares the change that adds `member` to the cluster, secured or not. `principal` is the caller, usually the
+/// joining node.
 pub(crate) async fn prepare_admission(
     replica: &Replica,
     (member, rejoining): (Member, Option<v1::Rejoining>),
@@ -44,7 +45,7 @@ pub(crate) async fn prepare_admission(
 ) -> Result<Admission, Status> {
     let fleet = replica.fleet();
     if fleet.cluster.id.0.is_empty() {
-        // Its first command, which says whether it is closed, is on its way.
+        // The first command, which determines whether the cluster is secured, has not been applied yet.
         return Err(ApiError::Starting.into());
     }
     let Some(trust) = &fleet.trust else {
@@ -55,22 +56,23 @@ pub(crate) async fn prepare_admission(
         return Err(status(
             tonic::Code::FailedPrecondition,
             &format!(
-                "cluster {} is closed, and node {} runs {version}, which has no key to be known by: upgrade it first",
+                "cluster {} requires mTLS, but node {} runs {version}, which does not support it: upgrade it first",
                 fleet.cluster.name, member.name
             ),
             "E0606",
-            "nodes from 0.2 on make their keys themselves",
+            "from version 0.2 on, nodes generate their keys automatically",
         ));
     };
-    let public = PublicKey::parse(&public_key).ok_or_else(|| Status::invalid_argument("this is no key"))?;
+    let public =
+        PublicKey::parse(&public_key).ok_or_else(|| Status::invalid_argument("invalid public key"))?;
     let former = rejoin::replaced_id(&fleet, &member.name, Some(&digest(&public_key)), rejoining.as_ref());
-    let principal = principal.ok_or_else(|| Status::internal("a call without a caller"))?;
+    let principal = principal.ok_or_else(|| Status::internal("the request has no caller"))?;
     let invitation = match former {
-        // A public key is no secret, so the caller has to be that member, or to have the right to add any.
+        // A public key is not secret, so the caller must be that member or be allowed to add nodes.
         Some(former) if fleet.member(former).is_ok() && !may_add_nodes(&principal.caller) => {
             return Err(Status::permission_denied("only a member itself can replace its id"));
         }
-        // It was admitted, and has not received the answer: the fleet answers its request as before.
+        // The node was already admitted but did not receive the response. The retry gets the same result.
         None if fleet.member_of(&digest(&public_key)).is_some() => None,
         Some(_) | None => find_invitation(replica, &fleet, trust, (&member, secret), principal).await?,
     };
@@ -87,7 +89,7 @@ pub(crate) async fn prepare_admission(
     Ok(Admission { change, key: Some(public) })
 }
 
-/// The change that adds `member` to an open cluster. PURE.
+/// Builds the change that adds `member` to an insecure cluster. PURE.
 pub(crate) fn insecure_admission(fleet: &Fleet, member: Member, rejoining: Option<v1::Rejoining>) -> Change {
     match rejoin::replaced_id(fleet, &member.name, None, rejoining.as_ref()) {
         Some(former) => replacement(former, (member, rejoining), None, None),
@@ -109,7 +111,7 @@ fn may_add_nodes(caller: &Caller) -> bool {
     caller.role() == Some(Role::Admin)
 }
 
-/// Finds the name of the invitation that lets a node in; `None` = the caller needs none. Fails if none fits.
+/// Finds the name of the invitation that admits a node. Returns `None` if the caller needs none, and fails if none matches.
 async fn find_invitation(
     replica: &Replica,
     fleet: &Fleet,
@@ -122,7 +124,7 @@ async fn find_invitation(
     }
     let matches_secret =
         |invitee: &Invitee, hash: &KeyDigest| matches!(invitee, Invitee::Secret(secret) if secret == hash);
-    // A token that was used long ago is still in the settings of a node that returns after a recovery.
+    // A node that rejoins after a recovery may still be configured with a token that was used up long ago.
     let token_error = match (!secret.is_empty())
         .then(|| verify_token(trust, (secret, principal.from), Clocks::read(replica), matches_secret))
     {
@@ -146,8 +148,8 @@ async fn find_invitation(
     Err(status(
         tonic::Code::PermissionDenied,
         &format!(
-            "cluster {} is closed, and nobody has invited node {} at {}: an admin of the cluster lets it in with \
-             `flotilla --addr {} cluster join {}`, or gives it a token",
+            "cluster {} requires authentication, and nobody has invited node {} at {}: a cluster admin can add it with \
+             `flotilla --addr {} cluster join {}`, or give it a join token",
             fleet.cluster.name,
             member.name,
             principal.from,
@@ -155,7 +157,7 @@ async fn find_invitation(
             fleet.members.values().next().map_or("MEMBER", |peer| peer.cluster_address.as_str()),
         ),
         "E0607",
-        "`cluster init` invites the nodes of its own [join] addresses, for ten minutes",
+        "`cluster init` invites the nodes in the first node's [join] addresses for ten minutes",
     ))
 }
 
@@ -172,7 +174,7 @@ async fn matches_any_host(from: IpAddr, hosts: &[String]) -> bool {
 }
 
 impl Admission {
-    /// What the node has to be told once it is a member.
+    /// Builds the reply to the admitted node, with its certificate if the cluster is secured.
     pub(crate) fn reply(&self, replica: &Replica, node: NodeId) -> Result<v1::AdmitReply, Status> {
         let fleet = replica.fleet();
         let mut reply = v1::AdmitReply {
@@ -194,7 +196,7 @@ impl Admission {
     }
 }
 
-/// Invites the key of a node that removes itself, so that it can come back as a new member.
+/// Invites the key of a node that removes itself, so that it can rejoin as a new member.
 pub(crate) async fn allow_rejoin(
     replica: &Replica,
     principal: Option<&Principal>,
@@ -207,13 +209,13 @@ pub(crate) async fn allow_rejoin(
         return Ok(());
     }
     let by = format!("node {}, itself before", replica.fleet().node_name(removed));
-    // On the fleet's clock alone: a member must not be lost because the fleet was off.
+    // This expires only by the fleet clock, so that a member is not lost because the whole cluster was down.
     let invitation =
         Invitation { guest: Invitee::Key(*key), until: add_duration(replica.now(), REJOIN_TTL), uses: 1, by };
     invite(replica, format!("return-{removed}"), invitation).await
 }
 
-/// Invites nodes that call from these hosts.
+/// Invites nodes that connect from these hosts.
 pub(crate) async fn invite_hosts(
     replica: &Replica,
     principal: Option<&Principal>,
@@ -236,7 +238,7 @@ async fn invite(replica: &Replica, name: String, invitation: Invitation) -> Resu
     result.map(drop).map_err(|rejection| rejected(&rejection))
 }
 
-#[allow(clippy::needless_pass_by_value, reason = "it is for map_err")]
+#[allow(clippy::needless_pass_by_value, reason = "it is passed to map_err")]
 pub(super) fn internal_error(err: anyhow::Error) -> Status {
     Status::internal(format!("{err:#}"))
 }

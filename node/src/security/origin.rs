@@ -1,8 +1,8 @@
-//! Decides whether a connection comes from a program on this machine, which may act as its user.
+//! Determines whether a connection comes from a local program, which may act with the rights of its user.
 //!
-//! The uid of the client socket is not enough: a node opens connections to wherever a spec says, and relays what anybody
-//! sends. So a socket counts as its user's only if no node process holds it ([`processes`]). That covers every connection
-//! of this process, of the one it took over from, of other nodes and of their command probes, in every version.
+//! The uid of the client socket is not enough: a node connects to whatever a spec names, and relays untrusted traffic.
+//! So a socket is attributed to its user only if no node process holds it ([`processes`]). That covers every connection
+//! of this process, of its predecessor in a hot restart, of other nodes and of their command probes, in every version.
 //!
 //! [`Mark`]s add two things. They identify proxied connections of nodes that cannot be inspected, because those run as
 //! another user or in another container. And they let a node's own calls to another node opt in to its user's rights.
@@ -30,7 +30,7 @@ pub(crate) enum Origin {
     Peer(u32),
     /// A data plane on this machine.
     Proxied,
-    /// A node on this machine that has not said why it connects, such as one of version 0.2.
+    /// A node on this machine that has not marked the socket, such as one of version 0.2.
     Unmarked,
 }
 
@@ -49,7 +49,7 @@ impl Origin {
             processes::is_held_by_node(uid, inode)
         });
         match search.await {
-            // A node may have sent a request and closed the socket before the search got there.
+            // A node may have sent a request and closed the socket before the search reached it.
             Ok(Ok(false)) if client_socket(local, remote).await == Some(socket) => Self::Program(uid),
             Ok(Ok(false)) => Self::Unknown,
             Ok(Ok(true) | Err(_)) | Err(_) => Self::Unmarked,

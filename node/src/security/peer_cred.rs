@@ -1,4 +1,4 @@
-//! Who has the other end of a connection on this machine. The kernel knows, as ident does (RFC 1413).
+//! Looks up the owner of the client socket of a local TCP connection in the kernel, as ident does (RFC 1413).
 
 use std::{
     io,
@@ -13,18 +13,18 @@ use nix::{
     sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket},
 };
 
-/// Length of a netlink header, and of a question about one connection with it (sock_diag(7)).
+/// Length of a netlink header, and of a request for one socket including that header (sock_diag(7)).
 const HEADER_LEN: usize = 16;
 const REQUEST_LEN: usize = HEADER_LEN + 56;
-/// Type of the questions and answers about connections, `SOCK_DIAG_BY_FAMILY`.
+/// The netlink message type of socket requests and responses.
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const ESTABLISHED: u8 = 1;
-/// Length of a reply up to its attributes.
+/// Length of a response up to its attributes.
 const RESPONSE_LEN: usize = HEADER_LEN + 72;
-/// The attribute with socket options, `INET_DIAG_SOCKOPT`.
+/// The netlink attribute that holds the socket options.
 const INET_DIAG_SOCKOPT: u16 = 22;
 
-/// The client's end of a connection within this machine.
+/// The client socket of a local connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ClientSocket {
     pub(super) uid: u32,
@@ -32,11 +32,11 @@ pub(super) struct ClientSocket {
     pub(super) mark: Option<Mark>,
 }
 
-/// The other end of a connection, if it is on this machine and still open.
+/// Looks up the client socket of a connection, if it is on this machine and still open.
 pub(super) async fn client_socket(local: SocketAddr, remote: SocketAddr) -> Option<ClientSocket> {
     let (local, remote) = (canonical(local), canonical(remote));
-    // Only a first guess, so that the kernel is not asked about everybody: a machine with several addresses may call one of
-    // them from another.
+    // A cheap check that skips the lookup for remote clients. Comparing the two addresses would not do: a machine with
+    // several addresses may connect from one to another.
     if UdpSocket::bind((remote.ip(), 0)).is_err() {
         return None;
     }
@@ -46,12 +46,12 @@ pub(super) async fn client_socket(local: SocketAddr, remote: SocketAddr) -> Opti
     tokio::task::spawn_blocking(move || scan_proc_net(remote, local)).await.ok().flatten()
 }
 
-/// Turns an IPv4-mapped address, as a socket of both families reports it, into an IPv4 address.
+/// Converts an IPv4-mapped address, as reported by a dual-stack socket, to an IPv4 address.
 fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
-/// Asks the kernel for the socket at `own` that is connected to `other`. The error says that it cannot be asked.
+/// Queries the kernel for the socket at `source` that is connected to `destination`. Fails if sock_diag is not available.
 fn query_sock_diag(source: SocketAddr, destination: SocketAddr) -> io::Result<Option<ClientSocket>> {
     let netlink = socket(
         AddressFamily::Netlink,
@@ -61,16 +61,16 @@ fn query_sock_diag(source: SocketAddr, destination: SocketAddr) -> io::Result<Op
     )?;
     send(netlink.as_raw_fd(), &encode_request(source, destination), MsgFlags::empty())?;
     let mut response = [0; 512];
-    // The kernel answers within the call that asks.
+    // The kernel queues the response before `send` returns.
     let length = recv(netlink.as_raw_fd(), &mut response, MsgFlags::empty())?;
     parse_response(&response[..length])
 }
 
-/// Builds the netlink request for the socket at `own` that is connected to `other`. PURE.
+/// Builds the netlink request for the socket at `source` that is connected to `destination`. PURE.
 fn encode_request(source: SocketAddr, destination: SocketAddr) -> Vec<u8> {
     let family = if source.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
     let mut request = Vec::with_capacity(REQUEST_LEN);
-    // Its length, its type, that it is a question, and two numbers that one question does not need.
+    // The netlink header: length, type, `NLM_F_REQUEST`, and the sequence number and port id, which are unused.
     request.extend(u32::try_from(REQUEST_LEN).unwrap_or_default().to_ne_bytes());
     request.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
     request.extend(1_u16.to_ne_bytes());
@@ -96,14 +96,14 @@ fn encode_request(source: SocketAddr, destination: SocketAddr) -> Vec<u8> {
     request
 }
 
-/// The owner in an answer; `None`: there is no such connection, or it has been closed and belongs to nobody any more. PURE.
+/// Parses a sock_diag response. Returns `None` if the connection does not exist, or is closed and has no owner. PURE.
 fn parse_response(response: &[u8]) -> io::Result<Option<ClientSocket>> {
     let number = |offset: usize| {
         response.get(offset..offset + 4).and_then(|bytes| bytes.try_into().ok()).map(u32::from_ne_bytes)
     };
     let kind = response.get(4..6).map(|kind| u16::from_ne_bytes([kind[0], kind[1]]));
     if kind != Some(SOCK_DIAG_BY_FAMILY) {
-        // An error, with its number.
+        // An error message, which holds a negated errno.
         let error = number(HEADER_LEN).map_or(0, |error| error.cast_signed().wrapping_neg());
         return if error == libc::ENOENT { Ok(None) } else { Err(io::Error::from_raw_os_error(error)) };
     }
@@ -128,8 +128,7 @@ fn attribute(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
     }
 }
 
-/// Looks into the tables of all connections, where the kernel cannot be asked for one. Those of a busy machine are so long that this
-/// takes seconds.
+/// Searches the connection tables in `/proc/net`, as a fallback for sock_diag. On a busy machine this takes seconds.
 fn scan_proc_net(source: SocketAddr, destination: SocketAddr) -> Option<ClientSocket> {
     ["/proc/net/tcp", "/proc/net/tcp6"].into_iter().find_map(|table| {
         let table = std::fs::read_to_string(Path::new(table)).ok()?;
@@ -137,8 +136,8 @@ fn scan_proc_net(source: SocketAddr, destination: SocketAddr) -> Option<ClientSo
     })
 }
 
-/// Reads the uid from a line of `/proc/net/tcp` (proc(5)), if the line is about the socket at `own` that is connected
-/// to `other`. A socket that has been closed belongs to nobody any more, though the table says 0.
+/// Parses a line of `/proc/net/tcp` (proc(5)) if it describes the socket at `source` that is connected to
+/// `destination`. A closed socket has no owner, although the table shows uid 0.
 fn parse_proc_line(line: &str, source: SocketAddr, destination: SocketAddr) -> Option<ClientSocket> {
     const ESTABLISHED: &str = "01";
     let mut fields = line.split_ascii_whitespace().skip(1);
@@ -154,7 +153,7 @@ fn parse_proc_line(line: &str, source: SocketAddr, destination: SocketAddr) -> O
     (inode != 0).then_some(ClientSocket { uid, inode, mark: None })
 }
 
-/// Parses `0100007F:1CE8`: the address in words of the machine's byte order, the port in hexadecimal.
+/// Parses `0100007F:1CE8`: the address as 32-bit words in host byte order, and the port, both in hexadecimal.
 fn parse_address(text: &str) -> Option<SocketAddr> {
     let (address, port) = text.split_once(':')?;
     let port = u16::from_str_radix(port, 16).ok()?;
@@ -179,7 +178,7 @@ mod tests {
     #[tokio::test]
     async fn the_owner_of_a_client_socket_is_found_until_it_is_closed() {
         for address in ["127.0.0.1:0", "127.0.0.7:0", "[::1]:0", "[::]:0"] {
-            // Where there is no IPv6 there is nothing to find out.
+            // The machine may have no IPv6.
             let Ok(listener) = TcpListener::bind(address).await else { continue };
             let port = listener.local_addr().unwrap().port();
             let to = if address.starts_with("[::]") {
@@ -203,7 +202,7 @@ mod tests {
                 "{address}"
             );
             drop(client);
-            assert_eq!(client_socket(local, remote).await, None, "{address}: it belongs to nobody");
+            assert_eq!(client_socket(local, remote).await, None, "{address}: a closed socket has no owner");
         }
         let elsewhere = "10.1.2.3:4567".parse().unwrap();
         assert_eq!(client_socket("127.0.0.1:7400".parse().unwrap(), elsewhere).await, None);

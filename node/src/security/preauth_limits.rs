@@ -1,4 +1,4 @@
-//! What callers may use of this node before it is known who they are: so many connections, for so long, and so many calls.
+//! Limits on unauthenticated clients: the number and duration of their connections, and their request rate.
 
 use std::{
     collections::BTreeMap,
@@ -9,19 +9,19 @@ use std::{
 
 use tokio::time::Instant;
 
-/// Most connections of one address whose callers are not identified yet. Further ones are closed, so whoever opens many
-/// keeps nobody else out.
+/// Maximum number of connections per address whose callers are not identified yet. Further ones are closed, so that one
+/// client cannot lock out others.
 const HANDSHAKES_PER_SOURCE_MAX: usize = 32;
-/// Most connections of one address whose callers have turned out to be strangers. Further ones are closed.
+/// Maximum number of unauthenticated connections per address after the handshake. Further ones are closed.
 const UNAUTHENTICATED_PER_SOURCE_MAX: usize = 32;
-/// Most connections of strangers from all addresses together. Members and users do not count against it.
+/// Maximum number of unauthenticated connections from all addresses. Members and users do not count against it.
 const UNAUTHENTICATED_MAX: usize = 1_024;
-/// How long a connection of a stranger lasts: long enough to be let in.
+/// How long an unauthenticated connection may stay open: long enough to join or get a certificate.
 pub(super) const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(60);
-/// Most addresses that are counted apart within one second. The others share one count.
+/// Maximum number of addresses that are rate limited separately within one second. The others share one counter.
 const SOURCES_MAX: usize = 4_096;
 
-/// Number of connections at one stage.
+/// The number of connections in one stage (handshaking or unauthenticated), in total and per address.
 #[derive(Debug)]
 struct ConnectionCounts {
     total: usize,
@@ -33,7 +33,7 @@ static HANDSHAKES: Mutex<ConnectionCounts> =
 static UNAUTHENTICATED: Mutex<ConnectionCounts> =
     Mutex::new(ConnectionCounts { total: 0, by_source: BTreeMap::new() });
 
-/// The place of one connection among those of its address. Others can have it once this is dropped.
+/// Counts one connection against the limits of its address until it is dropped.
 #[derive(Debug)]
 pub(super) struct Permit {
     source: IpAddr,
@@ -41,12 +41,12 @@ pub(super) struct Permit {
 }
 
 impl Permit {
-    /// Takes a place for a new connection; `None` = its address has too many connections.
+    /// Acquires a permit for a new connection. Returns `None` if its address has too many pending handshakes.
     pub(super) fn acquire_handshake(from: IpAddr) -> Option<Self> {
         Self::acquire(source(from), &HANDSHAKES, (HANDSHAKES_PER_SOURCE_MAX, usize::MAX))
     }
 
-    /// Takes a place for a caller who has turned out to be a stranger; `None` = there are too many strangers.
+    /// Acquires a permit for a connection that did not authenticate. Returns `None` if there are too many of those.
     pub(super) fn acquire_unauthenticated(&self) -> Option<Self> {
         Self::acquire(self.source, &UNAUTHENTICATED, (UNAUTHENTICATED_PER_SOURCE_MAX, UNAUTHENTICATED_MAX))
     }
@@ -80,7 +80,7 @@ impl Drop for Permit {
     }
 }
 
-/// Counts what each address does within one second.
+/// A rate limiter per client address, with a fixed window of one second.
 #[derive(Debug)]
 pub(super) struct RateLimiter {
     per_second: u32,
@@ -92,7 +92,7 @@ impl RateLimiter {
         Self { per_second, window: Mutex::new(None) }
     }
 
-    /// Whether the address has had its share of this second.
+    /// Whether the address has reached its limit in the current window.
     pub(super) fn is_exhausted(&self, from: IpAddr) -> bool {
         self.with_count(from, |count| *count >= self.per_second)
     }
@@ -115,7 +115,8 @@ impl RateLimiter {
     }
 }
 
-/// The address under which a caller is counted. Whoever has one IPv6 address has all of its /64 (RFC 4291 §2.5.4).
+/// The address under which a client is counted. IPv6 addresses are grouped by /64, because a client usually controls
+/// the whole prefix (RFC 4291 §2.5.4).
 fn source(from: IpAddr) -> IpAddr {
     match from.to_canonical() {
         IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64).into(),
@@ -136,7 +137,7 @@ mod tests {
         let (one, same, other) = (address("2001:db8::1"), address("2001:db8::2"), address("2001:db8:0:1::1"));
         let mut permits: Vec<_> =
             (0..HANDSHAKES_PER_SOURCE_MAX).map(|_| Permit::acquire_handshake(one).unwrap()).collect();
-        assert!(Permit::acquire_handshake(same).is_none(), "it is the same network");
+        assert!(Permit::acquire_handshake(same).is_none(), "the address is in the same /64");
         assert!(Permit::acquire_handshake(other).is_some());
         let unauthenticated: Vec<_> = (0..UNAUTHENTICATED_PER_SOURCE_MAX)
             .map(|_| permits[0].acquire_unauthenticated().unwrap())
@@ -145,7 +146,7 @@ mod tests {
         permits.pop();
         assert!(
             Permit::acquire_handshake(same).is_some(),
-            "those who stay keep nobody from saying who he is"
+            "unauthenticated connections do not block handshakes"
         );
         drop(unauthenticated);
         assert!(permits[0].acquire_unauthenticated().is_some());

@@ -129,14 +129,16 @@ fn read_stat(directory: &Path) -> io::Result<Option<Stat>> {
     Ok(text.and_then(|text| parse_stat(&String::from_utf8_lossy(&text))))
 }
 
-/// The name in parentheses may contain anything, so fields are counted from its end. PURE.
+/// Parses `/proc/PID/stat`. The process name in parentheses may contain anything, so fields are counted from the last
+/// `)`. PURE.
 fn parse_stat(text: &str) -> Option<Stat> {
     let mut fields = text.rsplit_once(')')?.1.split_ascii_whitespace();
     let (state, parent) = (fields.next()?, fields.next()?.parse().ok()?);
     Some(Stat { parent, started: fields.nth(17)?.parse().ok()?, is_zombie: state == "Z" })
 }
 
-/// `None` for a process that has exited or is hidden. Other errors, such as a lack of descriptors, must not hide a node.
+/// Maps the error for an exited or inaccessible process to `None`. Other errors, such as running out of descriptors,
+/// must not hide a node.
 fn visible<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if has_exited(&error) || error.kind() == io::ErrorKind::PermissionDenied => Ok(None),

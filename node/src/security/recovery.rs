@@ -1,8 +1,8 @@
 //! The recovery key, which lets a new cluster decrypt the secrets and private keys in a backup.
 //!
-//! The cluster stores only the public half, an age recipient. Every backup carries the current data key encrypted to
-//! it, so a key rotation needs no further step. The private half never reaches a node: the command line decrypts the
-//! data key and sends that, and the restore encrypts everything again with the data key of the new cluster.
+//! The cluster stores only the public key, an age recipient. Every backup contains the current data key encrypted to
+//! it, so a key rotation needs no further step. The private key never reaches a node: the CLI decrypts the data key and
+//! sends that, and the restore re-encrypts everything with the data key of the new cluster.
 
 use age::x25519::Recipient;
 use anyhow::Context as _;
@@ -17,7 +17,7 @@ use crate::{
     server::error::{ApiError, status},
 };
 
-/// The recipient that backups are encrypted to; `None` if no recovery key is set. Fails in an open cluster.
+/// The recipient that backups are encrypted to; `None` if no recovery key is set. Fails in an insecure cluster.
 pub(crate) fn recipient(fleet: &Fleet) -> Result<Option<&str>, Status> {
     Ok(require_secured(fleet)?.recovery_recipient.as_deref())
 }
@@ -25,7 +25,7 @@ pub(crate) fn recipient(fleet: &Fleet) -> Result<Option<&str>, Status> {
 /// Prepares the change that sets the recovery key.
 pub(crate) fn set_recipient(fleet: &Fleet, text: &str) -> Result<Change, Status> {
     require_secured(fleet)?;
-    // The text is not quoted: it may be the private half.
+    // The error does not quote the text, which may be the private key.
     let invalid = || {
         let help = "`age-keygen -y KEYFILE` prints the recipient of a key; it starts with age1";
         status(Code::InvalidArgument, "the recovery key is not a valid age X25519 recipient", "E0530", help)
@@ -61,7 +61,8 @@ pub(crate) fn encrypt_data_key(fleet: &Fleet, recipient: &str, body: &[u8]) -> a
 
 fn require_secured(fleet: &Fleet) -> Result<&Trust, Status> {
     fleet.trust.as_deref().filter(|trust| !trust.is_open).ok_or_else(|| {
-        let message = "this cluster is open (no mTLS), so it stores no keys and cannot use a recovery key";
+        let message =
+            "this cluster is insecure (no mTLS), so it stores no keys and cannot use a recovery key";
         status(Code::FailedPrecondition, message, "E0530", "run `flotilla cluster secure` first")
     })
 }
@@ -69,7 +70,7 @@ fn require_secured(fleet: &Fleet) -> Result<&Trust, Status> {
 /// The data keys that are available to a restore.
 #[derive(Default)]
 pub(crate) struct Keyring {
-    /// The data key of this cluster; `None` if it is open.
+    /// The data key of this cluster; `None` if it is insecure.
     cluster: Option<DataKey>,
     /// The data key of the backup; `None` without a recovery key.
     backup: Option<DataKey>,
@@ -100,7 +101,7 @@ impl Keyring {
         self.cluster.as_ref().is_some_and(decrypts)
     }
 
-    /// A sealed value of the backup, sealed for this cluster; `None` if it cannot be decrypted.
+    /// Re-encrypts a value from the backup with this cluster's data key; `None` if it cannot be decrypted.
     pub(crate) fn reseal(&self, sealed: &Blob) -> Option<Blob> {
         Some(self.cluster.as_ref()?.seal(&self.open(sealed)?))
     }

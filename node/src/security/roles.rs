@@ -1,4 +1,4 @@
-//! What each call needs: one table over all of them. A new call does not compile until it is in here.
+//! The RBAC table: the permission that each RPC requires. A new RPC does not compile until it is listed here.
 
 use flotilla_api::Method;
 use flotilla_raft_store::Role;
@@ -7,18 +7,18 @@ use super::caller::{AuthError, Caller};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Permission {
-    /// Anybody may make the call; its service checks the caller where that is needed.
+    /// Anyone may make the call. Its handler checks the caller where necessary.
     Public,
     /// The caller must have at least this role.
     Role(Role),
-    /// The call is one that members make to each other.
+    /// Only members of the cluster may make the call.
     Member,
-    /// The call is for members, and for former members, which have to hear that they were removed.
+    /// Members may make the call, and so may former members, which must be able to learn that they were removed.
     MemberOrFormer,
 }
 
-/// What the call at `path` needs. Health checks need nothing, because load balancers have no certificate; reflection is
-/// for whoever may use the protocol.
+/// The permission that the call at `path` requires. Health checks are public, because load balancers have no
+/// certificate. Reflection is allowed for every role.
 pub(super) fn permission_for_path(path: &str) -> Permission {
     let service = path.rsplit_once('/').map(|(service, _)| service);
     match (Method::from_path(path), service) {
@@ -28,12 +28,12 @@ pub(super) fn permission_for_path(path: &str) -> Permission {
             None,
             Some("/grpc.reflection.v1.ServerReflection" | "/grpc.reflection.v1alpha.ServerReflection"),
         ) => Permission::Role(Role::Viewer),
-        // No service has it.
+        // An unknown method.
         (None, _) => Permission::Member,
     }
 }
 
-/// Whether people and programs make this call, and not members among themselves.
+/// Whether a method is part of the API for users, that is, whether it requires a role.
 pub(super) fn is_user_facing(method: Method) -> bool {
     match permission_for(method) {
         Permission::Role(_) => true,
@@ -84,7 +84,7 @@ pub(super) fn permission_for(method: Method) -> Permission {
         | Method::ClusterPutSecret
         | Method::ClusterListSecrets
         | Method::ClusterRemoveSecret => Permission::Role(Role::Operator),
-        // A node can do everything, so who lets one in could, too; and a backup has the secrets of all specs.
+        // A node has full access, so adding one requires the admin role. A backup contains the secrets of all specs.
         Method::ClusterInit
         | Method::ClusterJoin
         | Method::ClusterInvite
@@ -119,8 +119,8 @@ pub(super) fn permission_for(method: Method) -> Permission {
     }
 }
 
-/// The calls that members of a team may make, by the role that they need. Each of these limits its reply or its change to the
-/// caller's team; all other calls concern the whole fleet, and are refused.
+/// The methods that members of a team may call, by required role. Each of these limits its reply or its change to the
+/// caller's team. All other methods affect the whole fleet, and are denied.
 const TEAM_METHODS: [(Role, &[Method]); 2] = [
     (
         Role::Viewer,
@@ -164,7 +164,7 @@ const TEAM_METHODS: [(Role, &[Method]); 2] = [
     ),
 ];
 
-/// What a call needs from this caller. `need` is what it needs from callers outside teams.
+/// The permission that a call requires from this caller. `permission` is what it requires from callers without a team.
 pub(super) fn permission_for_caller(
     caller: &Caller,
     method: Option<Method>,
@@ -187,12 +187,12 @@ pub(super) enum DenyReason {
         has: Role,
         needs: Permission,
     },
-    /// The call concerns the whole fleet, and the caller is confined to a team.
+    /// The call affects the whole fleet, and the caller is confined to a team.
     ConfinedToTeam,
     Removed,
 }
 
-/// Checks that `caller` has what a call needs. PURE.
+/// Checks that `caller` has the required permission. PURE.
 pub(super) fn check(caller: &Caller, permission: Permission) -> Result<(), DenyReason> {
     match (caller, permission) {
         (_, Permission::Public) | (Caller::Anyone | Caller::Machine(_) | Caller::Node(_), _) => Ok(()),
@@ -201,7 +201,7 @@ pub(super) fn check(caller: &Caller, permission: Permission) -> Result<(), DenyR
             Caller::User { role, .. },
             Permission::Role(_) | Permission::Member | Permission::MemberOrFormer,
         ) => Err(DenyReason::Role { has: *role, needs: permission }),
-        // A node that lags may not know yet that its leader has returned, and can only learn it from that leader.
+        // A lagging node may not know yet that its leader has rejoined, and can only learn that from the leader.
         (
             Caller::Returning(_),
             Permission::Role(Role::Viewer) | Permission::Member | Permission::MemberOrFormer,

@@ -1,7 +1,7 @@
-//! What only the nodes of a cluster may read, made unreadable for everybody else.
+//! Envelope encryption for the data that only the nodes of a cluster may read.
 //!
-//! Secrets are sealed with the data key of the cluster, and that is wrapped for the key of each node. Both travel in the
-//! log, in snapshots and in backups; the key of a node never leaves its data directory.
+//! Secrets are encrypted (sealed) with the cluster's data key, which is wrapped for the key of each node. Both are
+//! stored in the Raft log, in snapshots and in backups. A node's key never leaves its data directory.
 
 use crypto_box::{PublicKey, SecretKey, aead::OsRng};
 use crypto_secretbox::{
@@ -12,17 +12,17 @@ use flotilla_raft_store::Blob;
 
 const NONCE_BYTES: usize = 24;
 
-/// The key that seals and opens the secrets of a cluster, with the keys before it.
+/// The key that encrypts and decrypts the secrets of a cluster, together with its predecessors.
 #[derive(Clone)]
 pub(crate) struct DataKey {
-    /// The current key, which seals everything new.
+    /// The current key, which encrypts all new values.
     newest: [u8; 32],
-    /// Earlier keys, the newest first. They are kept to open what they sealed.
+    /// Earlier keys, newest first. They are kept to decrypt older values.
     former: Vec<[u8; 32]>,
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("it was sealed with another key, or is damaged")]
+#[error("it was encrypted with another key, or is damaged")]
 pub(crate) struct DecryptError;
 
 impl DataKey {
@@ -35,7 +35,7 @@ impl DataKey {
         self.former.len()
     }
 
-    /// Makes the next data key, and returns it together with this key sealed by it, which the cluster keeps.
+    /// Generates the next data key. Also returns the current key encrypted with the new one, for the cluster to store.
     pub(crate) fn rotate(&self) -> (Self, Blob) {
         let former = std::iter::once(&self.newest).chain(&self.former).copied().collect();
         let next = Self { newest: rand::random(), former };
@@ -43,14 +43,14 @@ impl DataKey {
         (next, sealed_previous)
     }
 
-    /// Encrypts the current key for the node that has the secret half of `exchange`.
+    /// Encrypts the current key for the node that has the private key of `exchange`.
     pub(crate) fn wrap(&self, exchange: &Blob) -> Result<Blob, DecryptError> {
         let recipient = PublicKey::from_slice(&exchange.0).map_err(|_| DecryptError)?;
         recipient.seal(&mut OsRng, &self.newest).map(Blob).map_err(|_| DecryptError)
     }
 
-    /// Decrypts a data key that was wrapped for `secret`. `before` has the earlier keys of the cluster, the oldest
-    /// first, each sealed with the one after it.
+    /// Decrypts a data key that was wrapped for `secret`. `former` holds the cluster's earlier keys, oldest first, each
+    /// encrypted with the next one.
     pub(crate) fn unwrap(wrapped: &Blob, former: &[Blob], secret: &SecretKey) -> Result<Self, DecryptError> {
         Self::with_former(key_from_bytes(secret.unseal(&wrapped.0).map_err(|_| DecryptError)?)?, former)
     }
@@ -73,7 +73,7 @@ impl DataKey {
         let nonce = XSalsa20Poly1305::generate_nonce(&mut OsRng);
         let sealed = XSalsa20Poly1305::new(&self.newest.into()).encrypt(&nonce, secret);
         let mut bytes = nonce.to_vec();
-        bytes.extend(sealed.expect("it is in memory, so it is not too long"));
+        bytes.extend(sealed.expect("a plaintext that fits into memory is not too long to encrypt"));
         Blob(bytes)
     }
 

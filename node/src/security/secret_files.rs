@@ -24,7 +24,7 @@ use crate::certificates;
 /// The directory of the secrets. A spec cannot name a real file in it: every such path refers to a secret.
 pub(crate) const SECRETS_DIR: &str = PREFIX;
 
-/// The files belong to the process, like the proxy that reads them: they outlive its agents and its store.
+/// The decrypted state. It is global, like the proxy that reads the files, so it outlives the agent and the Raft store.
 static DECRYPTED: LazyLock<Mutex<DecryptedState>> = LazyLock::new(|| {
     Mutex::new(DecryptedState {
         source: None,
@@ -37,7 +37,7 @@ static STORE: LazyLock<Store> = LazyLock::new(Store::default);
 type Certificates = OrdMap<String, Arc<Certificate>>;
 
 struct DecryptedState {
-    /// What was decrypted last, successfully or not.
+    /// The input of the last decryption, whether or not it succeeded.
     source: Option<(Arc<Trust>, Certificates)>,
     secrets: Directory,
     /// The certificates that [`STORE`] has.
@@ -69,7 +69,7 @@ pub(crate) fn decrypt_secrets(fleet: &Fleet) {
     if is_same {
         return;
     }
-    // A node of a cluster that is being closed gets its certificate a moment later; the next call tries again.
+    // While mTLS is being enabled, a node gets its certificate a moment later; the next call tries again.
     let Some(identity) = super::identity() else { return };
     state.source = Some((trust.clone(), fleet.certificates.clone()));
     let key = data_key(fleet, &identity).map_err(|error| format!("{error:#}"));
@@ -80,7 +80,8 @@ pub(crate) fn decrypt_secrets(fleet: &Fleet) {
     update_store(&mut state.certificates, &fleet.certificates, |sealed| Ok(key()?.open(sealed)?));
 }
 
-/// Makes [`STORE`], which has `stored`, hold the `wanted` certificates. Those that fail are tried again with the next change.
+/// Updates [`STORE`] from the `stored` certificates to the `desired` ones. Those that fail are retried with the next
+/// change.
 fn update_store(
     stored: &mut Certificates,
     desired: &Certificates,
@@ -115,7 +116,8 @@ fn update_store(
     }
 }
 
-/// Adds a file that this node has made for itself, and returns its path. `name` must not be valid for a secret.
+/// Adds a file that this node has generated to the in-memory directory, and returns its path. `name` must not be a
+/// valid secret name.
 pub(crate) fn add_file(name: &str, content: Vec<u8>) -> PathBuf {
     lock_state().secrets.files.write(name, content)
 }
@@ -133,7 +135,7 @@ pub(crate) fn remove_stale_links(data_dir: &Path) {
     let root = data_dir.join("secrets");
     for entry in fs::read_dir(&root).into_iter().flatten().flatten() {
         let pid = entry.file_name().to_str().and_then(|name| name.parse::<u32>().ok());
-        // During an upgrade the previous process still uses its own.
+        // During a hot restart the old process still uses its links.
         if pid.is_some_and(|pid| pid == std::process::id() || !Path::new(&format!("/proc/{pid}")).exists()) {
             drop(fs::remove_dir_all(entry.path()));
         }
@@ -151,7 +153,7 @@ impl Directory {
         Self { files, sources: BTreeMap::new() }
     }
 
-    /// Makes the directory hold exactly the files in `wanted`, and decrypts those that have changed.
+    /// Makes the directory hold exactly the files in `desired`, and decrypts those that have changed.
     fn update(
         &mut self,
         desired: BTreeMap<String, &Blob>,
@@ -205,7 +207,7 @@ impl StagingDir {
         self.0.write(name, content)
     }
 
-    /// Rewrites the staged paths in a message as specs name them: `secret:NAME`.
+    /// Rewrites the staged paths in a message to the form used in specs: `secret:NAME`.
     pub(super) fn describe(&self, message: &str) -> String {
         message.replace(&format!("{}/", self.path().display()), PREFIX)
     }

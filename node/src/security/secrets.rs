@@ -1,5 +1,6 @@
-//! Validates changes of the fleet's secrets. A secret takes effect on all nodes at once, without a rollout, so a change
-//! that would keep an app from starting is rejected here. `unsealed` provides the secrets to the data plane.
+//! Validates changes to the cluster's secrets. A secret takes effect on all nodes at once, without a rollout, so a
+//! change that would prevent an app from starting is rejected here. `secret_files` provides the secrets to the data
+//! plane.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,9 +22,9 @@ use crate::{
     wasm_modules::FilterModules,
 };
 
-/// Prefix with which specs name a secret.
+/// Prefix with which specs refer to a secret.
 pub(crate) const PREFIX: &str = "secret:";
-/// Largest secret, in bytes. A chain with its key has a few KiB, a list of passwords rarely more.
+/// Maximum size of a secret, in bytes. A certificate chain with its key has a few KiB, a password file rarely more.
 const SECRET_BYTES_MAX: usize = 256 << 10;
 
 /// Prepares a new secret, or new content for one. Fails if something that uses the secret cannot load the content.
@@ -39,12 +40,12 @@ fn seal_checked(fleet: &Fleet, request: v1::PutSecretRequest) -> Result<Change, 
     let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     if name.is_empty() || name.len() > 64 || name.starts_with('.') || !name.bytes().all(is_valid) {
         return Err(invalid(
-            "the name of a secret has 1 to 64 letters, digits, `-`, `_` or `.`, and begins with none of the last",
+            "a secret name must have 1 to 64 letters, digits, `-`, `_` or `.`, and must not start with `.`",
         ));
     }
     if content.is_empty() || content.len() > SECRET_BYTES_MAX {
         return Err(invalid(&format!(
-            "a secret has 1 to {SECRET_BYTES_MAX} bytes, and this one {}",
+            "a secret must have 1 to {SECRET_BYTES_MAX} bytes, but this one has {}",
             content.len()
         )));
     }
@@ -61,7 +62,7 @@ fn seal_checked(fleet: &Fleet, request: v1::PutSecretRequest) -> Result<Change, 
     Ok(Change::Trust(TrustChange::PutSecret { name, sealed: key.seal(&content) }))
 }
 
-/// Loads `content` as each user of the secret `name` would.
+/// Checks that every app that uses the secret `name`, and the ACME settings, can load `content`.
 fn check_content(fleet: &Fleet, key: &DataKey, name: &str, content: &[u8]) -> Result<(), String> {
     if let Some(issuer) = &fleet.issuer {
         certificates::check_secret(&issuer.settings, name, content)
@@ -99,7 +100,7 @@ fn check_content(fleet: &Fleet, key: &DataKey, name: &str, content: &[u8]) -> Re
     Ok(())
 }
 
-/// The specs that name a secret, among the generations that serve or are being rolled out.
+/// The specs that refer to a secret, among the generations that serve or are being rolled out.
 fn specs_using<'a>(fleet: &'a Fleet, name: &'a str) -> impl Iterator<Item = &'a AppSpec> {
     let specs = fleet.live_generations().map(|(_, generation)| &*generation.spec);
     specs.filter(move |spec| secrets(spec).contains(name))
@@ -129,7 +130,7 @@ fn invalid(reason: &str) -> Status {
     status(tonic::Code::InvalidArgument, reason, "E0612", "see `flotilla secret put --help`")
 }
 
-/// Fails if a spec names a secret that the fleet does not have.
+/// Fails if a spec refers to a secret that does not exist.
 pub(crate) fn check_secrets(fleet: &Fleet, spec: &AppSpec) -> Result<(), Status> {
     let none = BTreeMap::new();
     let stored = fleet.trust.as_ref().map_or(&none, |trust| &trust.secrets);
@@ -138,9 +139,9 @@ pub(crate) fn check_secrets(fleet: &Fleet, spec: &AppSpec) -> Result<(), Status>
         None => Ok(()),
         Some(name) => Err(status(
             tonic::Code::FailedPrecondition,
-            &format!("there is no secret `{name}`"),
+            &format!("secret `{name}` does not exist"),
             "E0612",
-            "`flotilla secret put NAME -f FILE` makes it, in a closed cluster",
+            "create it with `flotilla secret put NAME -f FILE`, which requires a secured (mTLS) cluster",
         )),
     }
 }

@@ -1,8 +1,9 @@
 //! When invitations and tokens expire, and which CA a token pins. PURE.
 //!
-//! [`Invitation::until`] is on the fleet's clock, which stands still while no node runs. So an invitation also records its
-//! calendar expiry, as a note at the end of [`Invitation::by`]: `ann from 10.0.0.9 (until 2027-01-31T12:00:00.000Z, CA
-//! 1f3a9c07)`. Version 0.2 keeps that text and shows it, whereas a new field would shut its nodes out of the cluster.
+//! [`Invitation::until`] is on the fleet clock, which stops while no node runs. So an invitation also records its
+//! wall-clock expiry, as a note at the end of [`Invitation::by`]: `ann from 10.0.0.9 (until 2027-01-31T12:00:00.000Z,
+//! CA 1f3a9c07)`. Version 0.2 stores and displays that text, whereas a new field would lock its nodes out of the
+//! cluster.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -34,7 +35,7 @@ impl<'a> IssuerNote<'a> {
     }
 }
 
-/// An invitation that is valid for `ttl` from now. `authority` is the CA certificate that its token pins, if it has one.
+/// Creates an invitation that is valid for `ttl` from now. `ca` is the CA certificate that its token pins, if it has one.
 pub(super) fn new_invitation(
     invitee: Invitee,
     (uses, ttl): (u32, Duration),
@@ -50,7 +51,7 @@ pub(super) fn new_invitation(
     Invitation { guest: invitee, until: add_duration(now.fleet, ttl), uses, by }
 }
 
-/// The calendar time at which an invitation of this fleet expires.
+/// The wall-clock time at which an invitation of this cluster expires.
 pub(crate) fn expiry(fleet: &Fleet, invitation: &Invitation) -> Timestamp {
     IssuerNote::of(invitation).expires.unwrap_or_else(|| fleet.wall_time(invitation.until))
 }
@@ -65,7 +66,7 @@ pub(super) fn valid_invitations(trust: &Trust, now: Clocks) -> impl Iterator<Ite
     trust.valid_invitations(now.fleet).filter(move |(_, invitation)| is_valid(invitation, now))
 }
 
-/// Whether a valid token may pin another CA than the newest.
+/// Whether any valid token may pin a CA other than the newest.
 pub(super) fn any_pins_old_ca(trust: &Trust, now: Clocks) -> bool {
     let newest = trust.authorities.last().map(|newest| Token::pin_of(&newest.certificate.0));
     valid_invitations(trust, now).any(|(_, invitation)| match invitation.guest {
@@ -90,7 +91,7 @@ mod tests {
         assert_eq!((note.issuer, note.pin), ("ann from ::1", Some(&*Token::pin_of(&ca.0))));
         assert_eq!(expiry(&Fleet::default(), &token), Timestamp(6_123));
         assert!(is_valid(&token, at(6_122, 1_099)));
-        assert!(!is_valid(&token, at(6_123, 100)), "the fleet was off");
+        assert!(!is_valid(&token, at(6_123, 100)), "the cluster was down");
         assert!(!is_valid(&token, at(0, 1_100)), "the wall clock was set back");
         let legacy = Invitation { by: "ann from ::1".to_owned(), ..token };
         assert!(is_valid(&legacy, at(6_123, 100)));

@@ -1,4 +1,4 @@
-//! Users and tokens of a closed cluster: who gives access, and how it is taken up.
+//! The users and tokens of a secured cluster: issuing and verifying tokens, and exchanging them for client certificates.
 
 use std::{
     net::{IpAddr, Ipv4Addr},
@@ -24,9 +24,9 @@ use crate::{
     server::error::{ApiError, status},
 };
 
-/// Longest life of a token. A request for more is refused.
+/// Maximum lifetime of a token. A request for a longer one is rejected.
 const TOKEN_TTL_MAX: Duration = Duration::from_secs(3_653 * 24 * 3600);
-/// Wrong tokens per second from one address, after which further wrong ones get a rate limit error.
+/// Limits the invalid tokens per second and address. Above the limit, invalid tokens get a rate limit error.
 static BAD_TOKEN_LIMITER: RateLimiter = RateLimiter::new(10);
 
 /// A new token, and the change that adds its invitation to the fleet.
@@ -35,7 +35,7 @@ pub(crate) struct IssuedToken {
     pub(crate) change: Change,
 }
 
-/// Makes a token with which `user` gets a certificate or, if that is `None`, with which nodes join.
+/// Issues a token with which `user` gets a certificate, or a join token for nodes if `user` is `None`.
 pub(crate) fn issue_token(
     replica: &Replica,
     user: Option<&str>,
@@ -48,7 +48,7 @@ pub(crate) fn issue_token(
         let reason = "a token is valid for at most 10 years";
         return Err(status(tonic::Code::InvalidArgument, reason, "E0610", "use a shorter `--ttl`"));
     }
-    let ca = trust.authorities.last().ok_or_else(|| Status::internal("the cluster has no authority"))?;
+    let ca = trust.authorities.last().ok_or_else(|| Status::internal("the cluster has no CA"))?;
     let token = Token::new(&ca.certificate.0, rand::random());
     let secret = digest(&token.secret());
     let invitee = match user {
@@ -69,9 +69,9 @@ pub(super) fn require_mtls(trust: Option<&Trust>) -> Result<&Trust, Status> {
     trust.filter(|trust| !trust.is_open).ok_or_else(|| {
         status(
             tonic::Code::FailedPrecondition,
-            "this cluster is open: it asks nobody who they are, so nobody needs to be let in",
+            "this cluster is insecure (no mTLS): it does not authenticate callers, so it has no users, tokens or secrets",
             "E0608",
-            "`flotilla cluster status` says whether a cluster is open",
+            "`flotilla cluster status` shows whether a cluster is secured",
         )
     })
 }
@@ -83,20 +83,22 @@ pub(crate) fn put_user(user: v1::User) -> Result<(String, Change), Status> {
     };
     let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte);
     if name.is_empty() || name.len() > 64 || !name.bytes().all(is_valid) {
-        return Err(invalid("the name of a user has 1 to 64 letters, digits, `-`, `_`, `.` or `@`"));
+        return Err(invalid("a user name must have 1 to 64 letters, digits, `-`, `_`, `.` or `@`"));
     }
     let role = match role.as_str() {
         "viewer" => Role::Viewer,
         "deployer" => Role::Deployer,
         "operator" => Role::Operator,
         "admin" => Role::Admin,
-        _ => return Err(invalid("a role is viewer, deployer, operator or admin")),
+        _ => return Err(invalid("the role must be viewer, deployer, operator or admin")),
     };
     if !apps.is_empty() && role != Role::Deployer {
-        return Err(invalid("only a deployer can be limited to apps: the others see or steer all of them"));
+        return Err(invalid("only a deployer can be limited to apps: the other roles apply to all apps"));
     }
     if apps.len() > 64 || apps.iter().any(|app| app.is_empty() || app.len() > 256) {
-        return Err(invalid("a user is limited to at most 64 apps, names or labels"));
+        return Err(invalid(
+            "a user can be limited to at most 64 app names or labels, of 1 to 256 bytes each",
+        ));
     }
     if !team.is_empty() && role == Role::Admin {
         return Err(invalid("an admin cannot be confined to a team: give the user the role deployer"));
@@ -149,8 +151,8 @@ pub(crate) fn list_tokens(replica: &Replica) -> Result<Vec<v1::Invitation>, Stat
     Ok(invitation.map(to_pb).collect())
 }
 
-/// Finds the name of the open invitation that a secret belongs to. Only wrong secrets are rate limited: many clients
-/// may share the address of a proxy, and 128 random bits cannot be guessed.
+/// Finds the name of the valid invitation that a token's secret belongs to. Only invalid secrets are rate limited: many
+/// clients may share the address of a proxy, and 128 random bits cannot be guessed.
 pub(super) fn verify_token(
     trust: &Trust,
     (secret, from): (&[u8], IpAddr),
@@ -166,7 +168,7 @@ pub(super) fn verify_token(
     if BAD_TOKEN_LIMITER.is_exhausted(from) {
         return Err(status(
             tonic::Code::Unavailable,
-            &format!("too many wrong tokens come from {from}"),
+            &format!("too many invalid tokens from {from}"),
             "E0610",
             "try again in a second",
         ));
@@ -174,17 +176,17 @@ pub(super) fn verify_token(
     BAD_TOKEN_LIMITER.record(from);
     Err(status(
         tonic::Code::PermissionDenied,
-        "the token has expired, was used or was revoked; an admin of the cluster can give a new one",
+        "the token has expired, was used or was revoked; a cluster admin can issue a new one",
         "E0610",
-        "for a node `flotilla cluster token create`, for a user `flotilla cluster user add`",
+        "run `flotilla cluster token create` for a node, or `flotilla cluster user add` for a user",
     ))
 }
 
-/// What has to be decided before a user gets a certificate.
+/// A verified request for a user certificate, and the change that must be committed before it is issued.
 pub(crate) struct Enrolment {
     user: String,
     key: PublicKey,
-    /// The change that adds the user's key; `None` = the fleet knows the key already.
+    /// The change that adds the user's key; `None` if the key is already registered.
     pub(crate) change: Option<Change>,
 }
 
@@ -195,8 +197,8 @@ pub(crate) fn enrol(
 ) -> Result<Enrolment, Status> {
     let fleet = replica.fleet();
     let trust = require_mtls(fleet.trust.as_deref())?;
-    let key =
-        PublicKey::parse(&request.public_key).ok_or_else(|| Status::invalid_argument("this is no key"))?;
+    let key = PublicKey::parse(&request.public_key)
+        .ok_or_else(|| Status::invalid_argument("invalid public key"))?;
     let public = digest(&request.public_key);
     if let Some(Principal { caller: Caller::User { name, .. }, key: Some(presented), .. }) = principal
         && *presented == public
@@ -207,7 +209,7 @@ pub(crate) fn enrol(
     let from = principal.map_or(Ipv4Addr::UNSPECIFIED.into(), |principal| principal.from);
     let invitation = verify_token(trust, (&request.secret, from), Clocks::read(replica), matches_secret)?;
     let Invitee::User { name: user, .. } = trust.invitations[&invitation].guest.clone() else {
-        return Err(Status::internal("an invitation of a user is none"));
+        return Err(Status::internal("the invitation is not for a user"));
     };
     let change = TrustChange::AddKey { user: user.clone(), key: public, invitation };
     Ok(Enrolment { user, key, change: Some(Change::Trust(change)) })

@@ -1,7 +1,7 @@
-//! How this node checks the certificates of others in a TLS handshake.
+//! The certificate verifiers for TLS handshakes on the cluster port.
 //!
-//! A caller may show any certificate, or none. The handshake proves that the caller owns the key; what the key is good
-//! for is judged per request, where the answer can say what is missing. A node that is called must be a member.
+//! A client may present any certificate, or none. The handshake proves possession of the key; authorization happens per
+//! request, where the response can say what is missing. A server must be a member of the cluster.
 
 use std::sync::Arc;
 
@@ -25,10 +25,10 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(aws_lc_rs::default_provider())
 }
 
-/// Verifier for callers of this node: it accepts any readable certificate, or none.
+/// Verifies the clients of this node: accepts any well-formed certificate, or none.
 #[derive(Debug)]
 pub(super) struct OptionalClientVerifier {
-    /// The authorities that count here, so that a client with several certificates takes the right one.
+    /// The names of the accepted CAs, so that a client with several certificates selects the right one.
     hints: Vec<DistinguishedName>,
     provider: Arc<CryptoProvider>,
 }
@@ -85,7 +85,7 @@ impl ClientCertVerifier for OptionalClientVerifier {
     }
 }
 
-/// Verifier for the nodes that this node calls: it accepts only members of the cluster.
+/// Verifies the nodes that this node connects to: accepts only members of the cluster.
 #[derive(Debug)]
 pub(super) struct MemberVerifier {
     webpki: Arc<WebPkiServerVerifier>,
@@ -100,22 +100,22 @@ impl MemberVerifier {
         Ok(Self { webpki: WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider()).build()? })
     }
 
-    /// Whether an authority of the cluster has signed this for a node, and it has not expired. `others`: what was shown with
-    /// it. A node that was away while the authority was replaced finds there that the old one has signed the new one.
+    /// Verifies that this is an unexpired node certificate signed by a cluster CA. `intermediates` is the rest of the
+    /// presented chain. A node that was down during a CA rotation finds the cross-signed new CA there.
     pub(super) fn verify_chain(
         &self,
         certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), Error> {
-        let name = ServerName::try_from(NODE_NAME).expect("it is a name");
+        let name = ServerName::try_from(NODE_NAME).expect("NODE_NAME is a valid DNS name");
         self.webpki.verify_server_cert(certificate, intermediates, &name, &[], now).map(drop)
     }
 }
 
 impl ServerCertVerifier for MemberVerifier {
-    /// Accepts a member by its key, whatever its certificate says, so that a cluster that was off for a month finds
-    /// itself again. A node that the fleet has not heard of yet needs a valid certificate of the cluster.
+    /// Accepts a member by its key, regardless of its certificate, so that a cluster that was down for a month can form
+    /// again. A node that is not in the cluster state yet needs a valid certificate from the cluster CA.
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -198,9 +198,9 @@ mod tests {
         for (days, is_valid) in [(0, true), (-1, true), (6, true), (8, false), (-3, false)] {
             assert_eq!(verifier.verify_chain(&node, &[], at(days)).is_ok(), is_valid, "after {days} days");
         }
-        assert!(other_verifier.verify_chain(&node, &[], at(0)).is_err(), "another cluster does not know it");
+        assert!(other_verifier.verify_chain(&node, &[], at(0)).is_err(), "another cluster does not trust it");
         let user = CertificateDer::from(sign(CertSubject::User("ann")));
-        assert!(verifier.verify_chain(&user, &[], at(0)).is_err(), "a user is no node");
+        assert!(verifier.verify_chain(&user, &[], at(0)).is_err(), "a user is not a node");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! What an operator does about a node that has diverged: read what it lost, and make it rejoin.
+//! Operator requests for a node that has diverged: list the changes that it lost, and make it rejoin.
 
 use flotilla_api::v1;
 use flotilla_raft_store::Store;
@@ -15,7 +15,8 @@ use crate::{
     replica::Replica,
 };
 
-/// Compares a store that this node has set aside with the fleet. `wanted` is its name; empty means the newest.
+/// Compares a store that this node has set aside with the current fleet state. An empty `store_name` selects the newest
+/// store.
 pub(super) async fn lost_changes(
     shared: &NodeContext,
     replica: &Replica,
@@ -33,7 +34,7 @@ pub(super) async fn lost_changes(
             Code::NotFound,
             &message,
             "E0526",
-            "`flotilla cluster alarm list` names node and store",
+            "run `flotilla cluster alarm list` to see the node and store names",
         ));
     };
     let lost = Store::read_set_aside(&data_dir.join(&store)).await.map_err(|err| read_error(node, &err))?;
@@ -79,7 +80,7 @@ pub(super) async fn rejoin(
     };
     if !request.dry_run {
         let sent = shared.requests.send(MembershipRequest::Rejoin { destination }).await;
-        sent.map_err(|_| ApiError::Stopping("it takes no requests".to_owned()))?;
+        sent.map_err(|_| ApiError::Stopping("it no longer accepts requests".to_owned()))?;
     }
     Ok(reply)
 }

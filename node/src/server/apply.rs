@@ -1,4 +1,4 @@
-//! Turns the specs of an apply into a change: reads them, checks them, and chooses their nodes.
+//! Turns an apply request into a change: parses and validates the specs, and places the apps on nodes.
 
 use std::collections::BTreeSet;
 
@@ -33,7 +33,7 @@ pub(super) fn admit(caller: &CallerContext, apps: Vec<v1::AppChange>) -> Result<
     Ok(authorized.bind(Change::ApplyApps { apps: place_all(caller, fleet, changes)? }))
 }
 
-/// Says what an apply would do.
+/// Computes what applying the apps would do, without changing anything.
 pub(super) fn plan(
     caller: &CallerContext,
     request: v1::PlanAppsRequest,
@@ -43,7 +43,7 @@ pub(super) fn plan(
     let scope = Scope::of(&fleet, caller.principal.as_ref())?;
     scope.check_specs(&fleet, &changes.iter().map(|(spec, _)| spec).collect::<Vec<_>>())?;
     let apps = place_all(caller, &fleet, changes)?;
-    // What apply would do is found out by doing it, on a copy.
+    // Dry run: apply the change to a copy of the fleet state.
     let mut after = (*fleet).clone();
     for v1::ModuleToCome { module, size } in request.modules {
         after.expect_module(modules::digest(&module)?, size).map_err(|why| rejected(&why))?;
@@ -54,7 +54,7 @@ pub(super) fn plan(
     match after.apply(fleet.index + 1, &command) {
         Ok(Reply::Apps { apps }) => Ok(convert::plan_to_pb(&fleet, &after, &apps)),
         Ok(Reply::Done | Reply::Member { .. }) => {
-            Err(Status::internal("apps were planned without an answer"))
+            Err(Status::internal("unexpected state machine reply when planning apps"))
         }
         Err(rejection) => Err(rejected(&rejection)),
     }
@@ -92,7 +92,8 @@ fn place_all(
         .collect()
 }
 
-/// Refuses what a node could only reject later. One that has not reported yet is asked by the rollout.
+/// Rejects a spec that needs an extension which one of its nodes lacks. Nodes that have not reported yet are checked
+/// during the rollout.
 fn check_extensions(
     replica: &Replica,
     fleet: &Fleet,
@@ -113,7 +114,7 @@ fn check_extensions(
     Ok(())
 }
 
-/// Places several apps, each with an eye on those before it.
+/// Places several apps in sequence, accounting for the load added by the earlier ones.
 pub(super) struct Placer<'a> {
     fleet: &'a Fleet,
     live: BTreeSet<NodeId>,

@@ -1,4 +1,5 @@
-//! A request that the leader carries out for a caller: what the caller may change, and who it was, for the audit.
+//! Context of a request that the leader executes for a caller: checks the caller's permissions, and names the caller in
+//! the audit log.
 
 use std::{ops::Deref, sync::Arc};
 
@@ -38,24 +39,24 @@ impl CallerContext {
         Self { replica, principal: request.extensions().get::<Principal>().cloned() }
     }
 
-    /// The replica itself, to propose changes without naming the caller: those too early or too late for the audit.
+    /// Returns the underlying `Replica`, for proposing changes that the audit log does not attribute to the caller.
     pub(super) fn replica(&self) -> &Replica {
         &self.replica
     }
 
-    /// Proposes a change like [`Replica::propose`]; in a closed cluster the audit records who asked for it.
+    /// Proposes a change like [`Replica::propose`]. In a cluster with mTLS, the audit log records the caller.
     pub(super) async fn propose(
         &self,
         mut request: Option<RequestId>,
         change: Change,
     ) -> Result<ApplyResult, ApiError> {
-        // Users choose their client names independently of each other. No user has a `/` in the name.
+        // Scope request ids by user, because different users may pick the same client name. User names contain no `/`.
         if let (Some(id), Some(Principal { caller: Caller::User { name, .. }, .. })) =
             (&mut request, &self.principal)
         {
             id.client = format!("{name}/{}", id.client);
         }
-        // Members of version 0.1 do not know this command, and there are none in closed clusters.
+        // Members of version 0.1 do not support this command, but a cluster with mTLS has no such members.
         let change = match &self.principal {
             Some(principal) if self.fleet().trust.is_some() => {
                 Change::By { who: principal.to_string(), change: Box::new(change) }
@@ -69,7 +70,8 @@ impl CallerContext {
         Visibility::of(self.principal.as_ref())
     }
 
-    /// Runs a check of what the caller may do. A denial is written to the audit log, with `what` as the change.
+    /// Runs an authorization check for the caller. A denial is written to the audit log, with `action` describing the
+    /// change.
     pub(super) fn authorize(
         &self,
         action: &str,
@@ -84,14 +86,14 @@ impl CallerContext {
         Ok(Authorization { scope: checked?, fleet })
     }
 
-    /// Checks that the caller may change an app in a way that leaves its spec as it is.
+    /// Checks that the caller may operate on an app without changing its spec.
     pub(super) fn check_app(&self, app: &AppName) -> Result<(), Status> {
         self.authorize(&format!("change {app}"), |scope, fleet| scope.check_app(fleet, app, None)).map(drop)
     }
 }
 
 impl Authorization {
-    /// Makes the change one of the caller's team, if the caller is in one.
+    /// Attributes the change to the caller's team, if the caller belongs to one.
     pub(super) fn bind(&self, change: Change) -> Change {
         change.in_team(self.scope.team(), self.fleet.index)
     }

@@ -1,4 +1,4 @@
-//! Certificates that all nodes serve with, for people.
+//! The `Certificates` gRPC service, which manages the TLS certificates that all nodes serve.
 
 use flotilla_api::v1::{self, certificates_client::CertificatesClient, certificates_server::Certificates};
 use flotilla_raft_store::{Fleet, Object};
@@ -43,7 +43,7 @@ impl Certificates for Service {
         Ok(Response::new(v1::ImportCertificateReply { certificate: listed.certificates.pop(), warnings }))
     }
 
-    /// Any node knows them.
+    /// Served from this node's applied state, unless its disk has failed.
     async fn list_certificates(
         &self,
         request: Request<v1::ListCertificatesRequest>,
@@ -102,14 +102,14 @@ impl Certificates for Service {
         Ok(Response::new(v1::NameIssuerReply {}))
     }
 
-    /// Any node knows it.
+    /// Returns the certificate of the internal CA from this node's applied state.
     async fn show_root(&self, _: Request<v1::RootRequest>) -> Result<Response<v1::RootReply>, Status> {
         let certificate = certificates::root_certificate(&self.shared.replica()?.fleet())?;
         Ok(Response::new(v1::RootReply { certificate }))
     }
 }
 
-/// Runs work that parses every certificate of the fleet, off the threads that carry heartbeats.
+/// Runs work that parses every certificate of the fleet on the blocking pool, so that it does not delay heartbeats.
 async fn with_fleet<T: Send + 'static>(
     replica: &Replica,
     work: impl FnOnce(&Fleet) -> Result<T, Status> + Send + 'static,

@@ -1,4 +1,4 @@
-//! Making clusters, bringing nodes into them, and bringing back what they had agreed on.
+//! The `Cluster` gRPC service: cluster creation, joining, backup and recovery, users, tokens, secrets and the audit log.
 
 use std::{
     pin::Pin,
@@ -30,12 +30,13 @@ use crate::{
     security::{self, BootstrapAdmin, BootstrapResult, Principal},
 };
 
-/// How long the nodes may join that the first one is told of: long enough to start them by hand.
+/// Default time after `cluster init` during which the nodes configured on the first node may join: long enough to start
+/// them manually.
 const JOIN_WINDOW: Duration = Duration::from_secs(600);
-/// No invitation by hosts is open for longer.
+/// Maximum lifetime of an invitation that admits nodes by host.
 const HOST_INVITATION_TTL_MAX: Duration = Duration::from_secs(24 * 3600);
-/// How long the answer to a join or an enrolment waits for the log, so that the node can answer the next command. The call
-/// has succeeded in any case.
+/// How long the response to a join or an enrolment waits for this node to apply the log entry, so that the node can
+/// serve the client's next command. The call succeeds even if this times out.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Service {
@@ -84,7 +85,7 @@ impl Cluster for Service {
             .tickets
             .into_iter()
             .map(|BootstrapTicket { number, address }| v1::Lot { number, address });
-        // One that is on its way back into its cluster has it in a moment.
+        // A node that is rejoining its cluster counts as decided: it will be a member again shortly.
         let decided = response.decided || self.shared.was_member.load(Ordering::Relaxed);
         Ok(Response::new(v1::DrawReply { is_namesake, decided, lots: lots.collect() }))
     }
@@ -121,7 +122,7 @@ impl Cluster for Service {
         )
         .await?;
         match replica.propose(request_id(request), admission.change.clone()).await? {
-            // The stored answer to an earlier attempt. On `ABORTED` the node tries again with a new request id.
+            // This is the cached reply to an earlier attempt. On `ABORTED` the node retries with a new request id.
             Ok(Reply::Member { node }) if replica.has_left(node) => {
                 Err(Status::aborted(format!("the id {node} from an earlier attempt has been removed since")))
             }
@@ -142,7 +143,8 @@ impl Cluster for Service {
 
     type BackupStream = Pin<Box<dyn Stream<Item = Result<v1::BackupPart, Status>> + Send>>;
 
-    /// The leader has everything. Without one this node writes down what it has, and says so in the file.
+    /// Forwards to the leader, which has the latest state. Without a leader this node backs up its own applied state,
+    /// and marks the file accordingly.
     async fn backup(
         &self,
         request: Request<v1::BackupRequest>,
@@ -207,7 +209,7 @@ impl Cluster for Service {
         Ok(Response::new(v1::ShowRecoveryKeyReply { recipient }))
     }
 
-    /// Recovers the cluster from this very node, so the call is never passed on.
+    /// Recovers the cluster from this node's state, so the call is never forwarded.
     async fn recover(
         &self,
         request: Request<v1::RecoverRequest>,
@@ -222,12 +224,12 @@ impl Cluster for Service {
         Ok(Response::new(v1::RecoverReply { cluster_id: identity.cluster.0, ..preview }))
     }
 
-    /// Concerns this very node, so the call is never passed on.
+    /// Makes this node rejoin, so the call is never forwarded.
     async fn rejoin(&self, request: Request<v1::RejoinRequest>) -> Result<Response<v1::RejoinReply>, Status> {
         alarms::rejoin(&self.shared, request.into_inner()).await.map(Response::new)
     }
 
-    /// The node that has the store answers.
+    /// Forwards the call to the node that holds the store.
     async fn list_lost_changes(
         &self,
         request: Request<v1::ListLostChangesRequest>,
@@ -292,7 +294,7 @@ impl Cluster for Service {
     ) -> Result<Response<v1::PutUserReply>, Status> {
         let (replica, request) = on_leader!(self, request, ClusterClient::new, put_user);
         let mut user = request.user.unwrap_or_default();
-        // The same command gives a new token, and a forgotten flag must not open the whole fleet.
+        // This command also issues new tokens for existing users, so omitting the team must not grant fleet-wide access.
         if user.team.is_empty() && !request.leave_team && user.role != "admin" {
             let fleet = replica.fleet();
             let existing = fleet.trust.as_ref().and_then(|trust| trust.users.get(&user.name));
@@ -303,7 +305,7 @@ impl Cluster for Service {
         let limits = (request.uses.max(1), Duration::from_millis(request.ttl_ms));
         let issued = security::issue_token(&replica, Some(&name), limits, replica.principal.as_ref())?;
         check_applied(replica.propose(request_id(request.request), change).await?)?;
-        // Without the number of the request: one that comes again gets a token that holds.
+        // Proposed without the request id, so that a retried request also gets a valid token.
         check_applied(replica.propose(None, issued.change).await?)?;
         let cluster_name = replica.fleet().cluster.name.clone();
         Ok(Response::new(v1::PutUserReply {
@@ -334,7 +336,7 @@ impl Cluster for Service {
 
     type WatchAuditStream = Pin<Box<dyn Stream<Item = Result<v1::AuditReply, Status>> + Send>>;
 
-    /// Any node knows what it has applied.
+    /// Served from this node's applied state.
     async fn watch_audit(
         &self,
         request: Request<v1::WatchAuditRequest>,
@@ -453,7 +455,7 @@ impl Service {
             Step::Reopen => {
                 check_applied(replica.replica().propose(None, security::cancel_mtls(replica)?).await?)?
             }
-            Step::Unspecified => return Err(Status::invalid_argument("it is not said what to do")),
+            Step::Unspecified => return Err(Status::invalid_argument("no step specified")),
         }
         let fleet = replica.fleet();
         reply.cluster_id = fleet.cluster.id.0.clone();
@@ -463,7 +465,7 @@ impl Service {
     }
 }
 
-/// A stream of audit events: the past ones and, if it is followed, those to come.
+/// A stream of past audit entries and, if the request sets `follow`, of new ones.
 struct AuditStream {
     fleet: watch::Receiver<Arc<Fleet>>,
     request: v1::WatchAuditRequest,
@@ -481,7 +483,7 @@ impl AuditStream {
                 let follow = this.request.follow;
                 return Some((Ok(reply), follow.then_some(this)));
             }
-            // Closed when the node ends.
+            // The channel is closed when the node shuts down.
             this.fleet.changed().await.ok()?;
         }
     }

@@ -1,7 +1,7 @@
-//! Refusals as gRPC statuses: one stable code each, and what to do about it.
+//! Converts API errors to gRPC statuses, each with a stable error code and a hint.
 //!
-//! The code travels in the metadata `flotilla-code`, the advice in `flotilla-help` (percent-encoded,
-//! because metadata is ASCII). `flotilla explain CODE` has the long form.
+//! The error code is sent in the `flotilla-code` metadata, and the hint in `flotilla-help` (percent-encoded, because
+//! metadata is ASCII). `flotilla explain CODE` prints the long explanation.
 
 use std::fmt::Write as _;
 
@@ -11,26 +11,26 @@ use tonic::{Code, Status};
 
 use crate::teams::Denial;
 
-/// A refusal that did not come from `Fleet::apply`.
+/// An API error other than a `Rejection` from `Fleet::apply`.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ApiError {
     #[error("this node belongs to no cluster yet")]
     NoCluster,
     #[error("this node belongs to cluster {name} already (id {id})")]
     AlreadyInCluster { id: String, name: String },
-    #[error("{address} belongs to a cluster of another name")]
+    #[error("{address} belongs to a cluster with a different name")]
     SeedInOtherCluster { address: String },
     #[error("no leader is known, so nothing can be changed now")]
     NoLeader,
-    #[error("the answer did not come in time: the change may or may not have happened")]
+    #[error("request timed out: the change may or may not have been applied")]
     OutcomeUnknown,
     #[error("the data disk is nearly full ({free_bytes} bytes free)")]
     DiskFull { free_bytes: u64 },
-    #[error("this node takes no changes: {0}")]
+    #[error("this node cannot accept changes: {0}")]
     DiskFailure(String),
     #[error("too many changes are waiting for the log")]
     Busy,
-    #[error("the change has {bytes} bytes, and the log takes no more than {max} at once")]
+    #[error("the change has {bytes} bytes, which exceeds the limit of {max} for a log entry")]
     TooLarge { bytes: usize, max: usize },
     #[error("{0}")]
     InvalidSpec(String),
@@ -42,7 +42,7 @@ pub(crate) enum ApiError {
     TooNew(#[from] TooNew),
     #[error("this message is for another node: {0}")]
     WrongNode(String),
-    #[error("none of the addresses let this node in: {0}")]
+    #[error("failed to join the cluster at any of the addresses: {0}")]
     JoinFailed(String),
     #[error("another process runs as node {0}, at another address")]
     DuplicateNode(NodeId),
@@ -58,7 +58,7 @@ pub(crate) enum ApiError {
     AmbiguousNode { prefix: String, matches: String },
     #[error("{0}")]
     WrongAvailability(String),
-    #[error("this node is starting, and has not come into its cluster yet")]
+    #[error("this node is starting and has not joined its cluster yet")]
     Starting,
     #[error("this node is stopping: {0}")]
     Stopping(String),
@@ -68,26 +68,26 @@ pub(crate) enum ApiError {
     InvalidBackup(String),
     #[error("there is nothing to recover: {0}")]
     NothingToRecover(String),
-    #[error("the cluster is as it was: {0}")]
+    #[error("recovery failed, the cluster is unchanged: {0}")]
     RecoveryFailed(String),
     #[error("app `{app}` has no target `{target}`")]
     NoSuchTarget { app: AppName, target: String },
     #[error("`{target}` is the last target that takes traffic in {pools} of app `{app}`")]
     LastTarget { app: AppName, target: String, pools: String },
-    #[error("the cluster is led as before: {0}")]
+    #[error("failed to transfer leadership: {0}")]
     LeadershipTransferFailed(String),
-    #[error("this node takes no part in Raft: {0}")]
+    #[error("this node is not participating in Raft: {0}")]
     Inconsistent(String),
     #[error(
         "this cluster accepts no changes: it was split by `cluster recover`, and the other side accepts them"
     )]
     ReadOnly,
-    #[error("there is no cluster to rejoin: no other node leads a quorum that would remain without this one")]
+    #[error("there is no cluster to rejoin: no other node is the leader of a quorum that excludes this node")]
     NothingToRejoin,
 }
 
 impl ApiError {
-    /// The kind of the refusal for programs, and its number.
+    /// Returns the gRPC status code and the stable error code.
     fn code(&self) -> (Code, &'static str) {
         match self {
             Self::NoCluster => (Code::FailedPrecondition, "E0502"),
@@ -127,66 +127,68 @@ impl ApiError {
         }
     }
 
-    /// What to do about it.
+    /// Returns a hint on how to resolve the error.
     fn help(&self) -> &'static str {
         match self {
             Self::NoCluster => {
-                "make one with `flotilla cluster init`, or join one with `flotilla cluster join ADDRESS`"
+                "create one with `flotilla cluster init`, or join one with `flotilla cluster join ADDRESS`"
             }
-            Self::AlreadyInCluster { .. } => "a node changes clusters only with an empty data directory",
+            Self::AlreadyInCluster { .. } => "a node needs an empty data directory to change clusters",
             Self::SeedInOtherCluster { .. } => {
                 "this node is configured to join it ([join] addresses): use `flotilla cluster join`, or remove the addresses"
             }
             Self::NoLeader => {
-                "traffic goes on as it is; look at `flotilla cluster status` and bring back a majority of the voters"
+                "traffic is unaffected; check `flotilla cluster status` and restore a majority of the voters"
             }
-            Self::OutcomeUnknown => "look before you try again: `flotilla app list`, `flotilla rollout list`",
+            Self::OutcomeUnknown => {
+                "check the result before retrying: `flotilla app list`, `flotilla rollout list`"
+            }
             Self::DiskFull { .. } => {
-                "free space in the data directory of the leader; reads and traffic go on"
+                "free up space in the leader's data directory; reads and traffic are unaffected"
             }
             Self::DiskFailure(_) => {
-                "its traffic goes on as it is; it comes back by itself when the disk is well, ask another node until then"
+                "traffic is unaffected, and the node recovers automatically once its disk works; use another node until then"
             }
             Self::Busy => "nothing was changed; try again in a moment",
             Self::TooLarge { .. } => "apply fewer apps at a time",
             Self::DuplicateNode(_) => {
-                "a data directory must not be copied to a second machine: give this node an empty one and another name"
+                "a data directory must not be copied to a second machine: give this node an empty one and a different name"
             }
             Self::NoCompletedVersion(_) => {
-                "`flotilla app history APP` shows what there is; `--to N` takes any of them"
+                "`flotilla app history APP` lists the versions; select one with `--to N`"
             }
             Self::MissingExtension { .. } => {
-                "run a program there that registers it, or keep the app away from that node with `placement.require`"
+                "run a binary that registers the extension on that node, or exclude the node with `placement.require`"
             }
-            Self::NoSuchNode(_) | Self::NodeRemoved(_) => "`flotilla node list` shows who is there",
+            Self::NoSuchNode(_) | Self::NodeRemoved(_) => "`flotilla node list` lists the nodes",
             Self::AmbiguousNode { .. } => "use the full name from `flotilla node list`",
             Self::WrongAvailability(_) => {
-                "`flotilla node list` shows the state; `flotilla node undrain NODE` calls a drain off"
+                "`flotilla node list` shows the state; `flotilla node undrain NODE` cancels a drain"
             }
-            Self::NoSuchTarget { .. } => "`flotilla target list APP` shows what there is",
+            Self::NoSuchTarget { .. } => "`flotilla target list APP` lists the targets",
             Self::LastTarget { .. } => {
-                "bring another target back first, or say --yes: clients get errors then"
+                "re-enable another target first, or pass --yes to accept that clients will get errors"
             }
             Self::InvalidSpec(_) => "check the file with `flotilla app validate -f FILE`",
             Self::InvalidBalancer(_) => "see `flotilla balancer add --help`",
             Self::Malformed(_) => "use a `flotilla` of the same version as the nodes",
             Self::TooNew(_) => {
-                "`flotilla node list` shows who runs what; a node that does not come back: `flotilla node remove NODE --force`"
+                "`flotilla node list` shows each node's version; remove a node that is permanently down with `flotilla node remove NODE --force`"
             }
             Self::WrongNode(_) => {
-                "an address is used by another node or cluster than expected; compare `flotilla cluster status` on both"
+                "the address belongs to a different node or cluster than expected; compare `flotilla cluster status` on both nodes"
             }
             Self::JoinFailed(_) => "check the addresses and that a majority of the cluster's voters is up",
-            Self::Starting => "try again in a moment, or ask another node",
-            Self::Stopping(_) => "ask another node",
+            Self::Starting => "try again in a moment, or use another node",
+            Self::Stopping(_) => "use another node",
             Self::NothingToRecover(_) => {
-                "a recovery is for a cluster that has lost most of its voters for good; `flotilla cluster status` shows them"
+                "recovery is for a cluster that has permanently lost its quorum; `flotilla cluster status` shows the voters"
             }
             Self::RecoveryFailed(_) => {
-                "its log says more; put that right and try again, or recover on another node"
+                "check the node's log, fix the cause and try again, or recover on another node"
             }
             Self::LeadershipTransferFailed(_) => {
-                "`flotilla cluster status` shows who votes, is there, and has room on its disk"
+                "`flotilla cluster status` shows which nodes are voters, are up, and have free disk space"
             }
             Self::Inconsistent(_) | Self::ReadOnly => {
                 "`flotilla cluster status` shows the alarm, with the command that resolves it"
@@ -194,8 +196,8 @@ impl ApiError {
             Self::NothingToRejoin => {
                 "start the voters that are down; on a leader, run `flotilla cluster transfer-leader` first"
             }
-            Self::InvalidModule(_) => "build it anew, or bring it again if it was damaged on its way",
-            Self::InvalidBackup(_) => "`flotilla cluster verify FILE` says what is in a file",
+            Self::InvalidModule(_) => "rebuild the module, or upload it again if it was corrupted in transit",
+            Self::InvalidBackup(_) => "`flotilla cluster verify FILE` checks a backup and shows its contents",
         }
     }
 }
@@ -213,26 +215,26 @@ impl From<Denial> for Status {
     }
 }
 
-/// The answer of `Fleet::apply`, for people.
+/// Converts a rejection from `Fleet::apply` to a gRPC status with an error code and a hint.
 pub(crate) fn rejected(rejection: &Rejection) -> Status {
     let (code, name, help) = match rejection {
-        Rejection::NoSuchApp { .. } => (Code::NotFound, "E0301", "`flotilla app list` shows what there is"),
+        Rejection::NoSuchApp { .. } => (Code::NotFound, "E0301", "`flotilla app list` lists the apps"),
         Rejection::VersionConflict { .. } => (
             Code::Aborted,
             "E0302",
-            "somebody changed the app meanwhile: look at `flotilla app history APP`, then apply again",
+            "the app was modified concurrently: check `flotilla app history APP`, then apply again",
         ),
         Rejection::PortTaken { .. } => (
             Code::FailedPrecondition,
             "E0201",
-            "`flotilla app ports` shows who has which; name `hosts` in `listen` to share it, or use `port = 0` to \
-             let the cluster choose",
+            "`flotilla app ports` shows which app uses each port; set `hosts` in `listen` to share the port, or use \
+             `port = 0` to let the cluster choose",
         ),
         Rejection::CannotShare { .. } => (
             Code::FailedPrecondition,
             "E0201",
-            "`flotilla app ports` shows who has which; apps share a port if nothing but their hosts and TLS settings \
-             differ there",
+            "`flotilla app ports` shows which app uses each port; apps can share a port only if their listeners \
+             differ in nothing but hosts and TLS settings",
         ),
         Rejection::PortReserved { .. } => (
             Code::FailedPrecondition,
@@ -248,19 +250,19 @@ pub(crate) fn rejected(rejection: &Rejection) -> Status {
             "`flotilla node list -o wide` shows regions, zones and labels",
         ),
         Rejection::NoSuchVersion { .. } => {
-            (Code::NotFound, "E0303", "`flotilla app history APP` shows what there is")
+            (Code::NotFound, "E0303", "`flotilla app history APP` lists the versions")
         }
         Rejection::LastMember { .. } => {
-            (Code::FailedPrecondition, "E0308", "stop its process instead; a cluster of no nodes is none")
+            (Code::FailedPrecondition, "E0308", "a cluster needs at least one node; stop the process instead")
         }
-        Rejection::NoSuchNode { .. } => (Code::NotFound, "E0304", "`flotilla node list` shows who is there"),
+        Rejection::NoSuchNode { .. } => (Code::NotFound, "E0304", "`flotilla node list` lists the nodes"),
         Rejection::NameTaken { .. } => (
             Code::AlreadyExists,
             "E0503",
-            "give the node another name; a node that lost its data comes back as a new one",
+            "give the node a different name; a node that lost its data must join as a new node",
         ),
         Rejection::CannotSteer { .. } => {
-            (Code::FailedPrecondition, "E0307", "`flotilla rollout status APP` shows where it stands")
+            (Code::FailedPrecondition, "E0307", "`flotilla rollout status APP` shows the rollout's state")
         }
         Rejection::TooManyApps { .. } => {
             (Code::ResourceExhausted, "E0205", "delete apps that are no longer used")
@@ -268,12 +270,12 @@ pub(crate) fn rejected(rejection: &Rejection) -> Status {
         Rejection::NoModule { .. } => (
             Code::FailedPrecondition,
             "E0207",
-            "apply it from a folder that has the file of the module: `flotilla app apply -f` brings it along",
+            "apply the app from a directory that contains the module file: `flotilla app apply -f` uploads it",
         ),
         Rejection::NoRoomForModule { .. } => (
             Code::ResourceExhausted,
             "E0208",
-            "delete apps that are no longer used; a module goes an hour after the last version that has it",
+            "delete unused apps; a module is removed an hour after the last app version that uses it",
         ),
         Rejection::AlreadyInitialised { .. } => {
             (Code::AlreadyExists, "E0501", "join it instead: `flotilla cluster join`")
@@ -282,10 +284,10 @@ pub(crate) fn rejected(rejection: &Rejection) -> Status {
             (Code::FailedPrecondition, "E0502", "the first node is still starting; try again")
         }
         Rejection::NoSuchBalancer { .. } => {
-            (Code::NotFound, "E0320", "`flotilla balancer list` shows what there is")
+            (Code::NotFound, "E0320", "`flotilla balancer list` lists the balancers")
         }
         Rejection::BalancerExists { .. } => {
-            (Code::AlreadyExists, "E0321", "give it another name, or replace what is there with --replace")
+            (Code::AlreadyExists, "E0321", "use a different name, or overwrite the balancer with --replace")
         }
         Rejection::InvalidBalancer { .. } => {
             (Code::InvalidArgument, "E0322", "see `flotilla balancer add --help`")
@@ -293,7 +295,7 @@ pub(crate) fn rejected(rejection: &Rejection) -> Status {
         Rejection::Untrusted { .. } => (
             Code::FailedPrecondition,
             "E0607",
-            "`flotilla cluster user list` and `flotilla cluster token list` show who is known or invited",
+            "`flotilla cluster user list` and `flotilla cluster token list` show the users and join tokens",
         ),
         Rejection::Team { .. } => {
             (Code::FailedPrecondition, "E0622", "`flotilla team describe TEAM` shows a team and what it owns")
@@ -304,16 +306,16 @@ pub(crate) fn rejected(rejection: &Rejection) -> Status {
             "`flotilla team describe TEAM` shows the quotas and their usage",
         ),
         Rejection::StaleTerm { .. } | Rejection::Stale { .. } => {
-            (Code::Aborted, "E0305", "the fleet changed at the same moment; try again")
+            (Code::Aborted, "E0305", "the fleet was modified concurrently; try again")
         }
         Rejection::StaleRequest { .. } => {
-            (Code::Aborted, "E0306", "a later request of the same client was answered already")
+            (Code::Aborted, "E0306", "a later request from the same client has already been processed")
         }
     };
     status(code, &rejection.to_string(), name, help)
 }
 
-/// A proposal that did not become an answer. `NotLeader` is handled by forwarding before it gets here.
+/// Converts the error of a failed proposal. `NotLeader` is normally avoided by forwarding the request to the leader.
 impl From<ProposeError> for ApiError {
     fn from(error: ProposeError) -> Self {
         match error {
@@ -336,13 +338,13 @@ pub(crate) fn status(code: Code, message: &str, name: &'static str, help: &str) 
     status
 }
 
-/// The advice in a status; empty: there is none.
+/// Returns the hint in a status, or an empty string if it has none.
 pub(crate) fn help_of(status: &Status) -> String {
     let help = status.metadata().get("flotilla-help").and_then(|help| help.to_str().ok());
     percent_decode(help.unwrap_or_default())
 }
 
-/// What is no percent-encoding stays as it is.
+/// Decodes percent-encoded text. Invalid escape sequences are left unchanged.
 pub(crate) fn percent_decode(text: &str) -> String {
     let mut decoded = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -355,13 +357,13 @@ pub(crate) fn percent_decode(text: &str) -> String {
     String::from_utf8_lossy(&decoded).into_owned()
 }
 
-/// RFC 3986 §2.1, of everything that is not printable ASCII, and of `%` itself.
+/// Percent-encodes (RFC 3986 §2.1) `%` and every byte that is not printable ASCII.
 fn percent_encode(text: &str) -> String {
     let mut encoded = String::with_capacity(text.len());
     for byte in text.bytes() {
         match byte {
             b'%' | 0..=0x1f | 0x7f..=0xff => {
-                write!(encoded, "%{byte:02X}").expect("strings take every write")
+                write!(encoded, "%{byte:02X}").expect("writing to a String cannot fail")
             }
             _ => encoded.push(char::from(byte)),
         }

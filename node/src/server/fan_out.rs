@@ -1,5 +1,5 @@
-//! Questions that every node answers for itself. The node that is asked first asks all others, and passes the answers on
-//! as they come.
+//! Fans out requests that each node handles for itself. The node that receives the request forwards it to all others,
+//! and streams their responses as they arrive.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,11 +18,11 @@ use crate::{
     clock, diagnostics, node::NodeContext, peer::channel::PeerChannel, replica::Replica, teams::Visibility,
 };
 
-/// How long another node may take to say how it is, and to send what it has for a bug report.
+/// How long a peer may take to send its diagnostics, and to send its files for a bug report.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(5);
 const DUMP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// An answer of a node, or the reason why there is none.
+/// One node's response to a fanned-out request, or the reason why the node did not respond.
 pub(super) trait NodeResponse: Sized + Send + 'static {
     type Question: Clone + Send + Sync + 'static;
     const WITHIN: Duration;
@@ -33,7 +33,7 @@ pub(super) trait NodeResponse: Sized + Send + 'static {
         client: FleetClient<Channel>,
         request: Request<Self::Question>,
     ) -> BoxFuture<'static, Result<Streaming<Self>, Status>>;
-    /// Called with the time on this machine when the node was asked, and how long its answer took.
+    /// Called on a peer's response with the local time at which the request was sent, and the round-trip time.
     fn with_timing(self, sent_ms: u64, round_trip: Duration) -> Self;
 }
 
@@ -56,7 +56,7 @@ impl NodeResponse for NodeSurvey {
         Box::pin(async move { Ok(client.survey(request).await?.into_inner()) })
     }
 
-    /// The node looked at its clock some time between the question and the answer.
+    /// Estimates the peer's clock offset. The peer read its clock at some point between the request and the response.
     fn with_timing(self, sent_ms: u64, round_trip: Duration) -> Self {
         let half = u64::try_from(round_trip.as_millis()).unwrap_or(u64::MAX).div_ceil(2);
         let ahead = i128::from(self.time_ms) - i128::from(sent_ms.saturating_add(half));
@@ -74,7 +74,7 @@ impl NodeResponse for NodeDump {
     }
 
     fn local(shared: NodeContext, _: &Request<DumpRequest>) -> BoxFuture<'static, Self> {
-        // Rendering takes long with thousands of apps, and others wait for this thread.
+        // Rendering is slow with thousands of apps, and must not block the runtime thread.
         let task = tokio::task::spawn_blocking(move || diagnostics::dump::collect(&shared));
         Box::pin(async { task.await.unwrap_or_default() })
     }
@@ -91,7 +91,7 @@ impl NodeResponse for NodeDump {
     }
 }
 
-/// The answers of all nodes, or of one if it is named, each as soon as it is there.
+/// Streams the responses of all nodes as they arrive, or only that of `node` if the name is not empty.
 pub(super) fn query_all<A: NodeResponse>(
     shared: &NodeContext,
     request: &Request<A::Question>,
@@ -117,7 +117,7 @@ pub(super) fn query_all<A: NodeResponse>(
     Ok(responses.map(Ok))
 }
 
-/// The answer of this node and no other.
+/// Streams the response of this node only.
 pub(super) fn query_local<A: NodeResponse>(
     shared: &NodeContext,
     request: &Request<A::Question>,
@@ -143,9 +143,9 @@ async fn query_peer<A: NodeResponse>(
     let reason = match timeout(A::WITHIN, response).await {
         Ok(Ok(Some(response))) => return response.with_timing(sent_ms, start.elapsed()),
         Ok(Err(status)) if status.code() == Code::Unimplemented => {
-            format!("it runs {binary_version}, which cannot be asked that")
+            format!("it runs {binary_version}, which does not support this request")
         }
-        Ok(Err(_) | Ok(None)) | Err(_) => "it does not answer".to_owned(),
+        Ok(Err(_) | Ok(None)) | Err(_) => "it does not respond".to_owned(),
     };
     A::unavailable(name, reason)
 }

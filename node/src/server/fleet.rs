@@ -1,5 +1,5 @@
-//! What people say to the fleet. Writes, and reads that need what nodes report, are answered by the
-//! leader; without one, reads are answered from this node's applied state and say less.
+//! The `Fleet` gRPC service. The leader handles writes, and reads that need node reports. Without a leader, reads are
+//! served from this node's applied state, with less detail.
 
 use std::{collections::BTreeMap, pin::Pin, sync::Arc, time::Duration};
 
@@ -31,12 +31,12 @@ pub(super) struct Service {
     pub(super) shared: NodeContext,
 }
 
-/// How long a question that any node can answer, if less well, waits for the leader.
+/// How long a read waits for the leader before this node serves it locally, with less detail.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
 type RpcResult<T> = Result<Response<T>, Status>;
 
-/// Passes a call on to the leader like `on_leader`, but lets this node answer when no leader does.
+/// Forwards a call to the leader like `on_leader`, but falls back to this node if no leader is reachable.
 macro_rules! on_leader_or_here {
     ($self:ident, $request:ident, $method:ident) => {{
         let replica = $self.shared.replica()?;
@@ -45,7 +45,7 @@ macro_rules! on_leader_or_here {
             Ok(Leader::Other(channel)) => {
                 let request = forward::mark(clone_request(&$request));
                 match forward::until_leader_changes(&replica, client(channel).$method(request)).await {
-                    // The leader died a moment ago: say what is known here.
+                    // The leader has just become unreachable: serve the call from local state.
                     Err(status) if is_unreachable(&status) => {
                         (CallerContext::new(replica, &$request), $request.into_inner())
                     }
@@ -70,7 +70,7 @@ pub(super) fn clone_request<T: Clone>(request: &Request<T>) -> Request<T> {
     copy
 }
 
-/// The node was not reached, as opposed to: it was, and refused.
+/// Whether the status is a transport failure, as opposed to an error returned by the remote node.
 fn is_unreachable(status: &Status) -> bool {
     matches!(status.code(), tonic::Code::Unavailable | tonic::Code::Cancelled | tonic::Code::Unknown)
         && status.metadata().get("flotilla-code").is_none()
@@ -89,7 +89,7 @@ impl fleet_server::Fleet for Service {
                 Ok(Response::new(v1::ApplyAppsReply { apps }))
             }
             Ok(Reply::Done | Reply::Member { .. }) => {
-                Err(Status::internal("apps were applied without an answer"))
+                Err(Status::internal("unexpected state machine reply when applying apps"))
             }
             Err(rejection) => Err(rejected(&rejection)),
         }
@@ -141,7 +141,7 @@ impl fleet_server::Fleet for Service {
         })
         .await?;
         let placed = Placer::new(&replica, &fleet).place(&earlier.spec)?;
-        // Which one it is, is decided here: a member of an older version would choose another.
+        // Resolve the target version here, because a member of an older release would choose a different one.
         let change =
             Change::Rollback { app, to: Some(earlier.version), if_version: request.if_version, placed };
         match replica.propose(request_id(request.request), authorized.bind(change)).await? {
@@ -156,10 +156,10 @@ impl fleet_server::Fleet for Service {
                     }
                     Ok(Response::new(convert::app_changed_to_pb(changed)))
                 }
-                None => Err(Status::internal("an app was rolled back without an answer")),
+                None => Err(Status::internal("unexpected state machine reply when rolling back an app")),
             },
             Ok(Reply::Done | Reply::Member { .. }) => {
-                Err(Status::internal("an app was rolled back without an answer"))
+                Err(Status::internal("unexpected state machine reply when rolling back an app"))
             }
             Err(rejection) => Err(rejected(&rejection)),
         }
@@ -181,7 +181,8 @@ impl fleet_server::Fleet for Service {
         rollout.map(Response::new).ok_or_else(|| rejected(&Rejection::NoSuchApp { app }))
     }
 
-    /// The leader knows what the nodes report. One that does not answer holds nobody up.
+    /// Forwards to the leader, which has the node reports. Falls back to local state if the leader does not respond in
+    /// time.
     async fn list_apps(&self, request: Request<v1::ListAppsRequest>) -> RpcResult<v1::ListAppsReply> {
         let replica = CallerContext::new(self.shared.replica()?, &request);
         if let Ok(Leader::Other(channel)) = forward::leader(&replica, &request) {
@@ -276,7 +277,7 @@ impl fleet_server::Fleet for Service {
 
     type WatchEventsStream = Pin<Box<dyn Stream<Item = Result<v1::EventsReply, Status>> + Send>>;
 
-    /// The leader knows first. Without one any node knows what it has applied.
+    /// Forwards to the leader, which sees events first. Without a leader, streams from this node's applied state.
     async fn watch_events(
         &self,
         request: Request<v1::WatchEventsRequest>,
@@ -289,7 +290,7 @@ impl fleet_server::Fleet for Service {
             )
             .await
             {
-                // The leader died a moment ago.
+                // The leader has just become unreachable.
                 Err(status) if is_unreachable(&status) => {}
                 stream => return Ok(Response::new(Box::pin(stream?.into_inner()))),
             }
@@ -300,7 +301,7 @@ impl fleet_server::Fleet for Service {
 
     type WatchLogsStream = Pin<Box<dyn Stream<Item = Result<v1::LogsReply, Status>> + Send>>;
 
-    /// Every node has its own log. The one that is asked first asks all others.
+    /// Each node has its own access log. The node that receives the call merges the logs of all nodes.
     async fn watch_logs(
         &self,
         request: Request<v1::WatchLogsRequest>,
@@ -315,7 +316,7 @@ impl fleet_server::Fleet for Service {
 
     type WatchTrafficStream = Pin<Box<dyn Stream<Item = Result<v1::TrafficReply, Status>> + Send>>;
 
-    /// Every node has counted for itself. The one that is asked first asks all others.
+    /// Each node has its own traffic counters. The node that receives the call sums those of all nodes.
     async fn watch_traffic(
         &self,
         request: Request<v1::WatchTrafficRequest>,
@@ -333,7 +334,7 @@ impl fleet_server::Fleet for Service {
         request: Request<v1::PutBalancerRequest>,
     ) -> RpcResult<v1::PutBalancerReply> {
         let (replica, request) = on_leader!(self, request, client, put_balancer);
-        let balancer = request.balancer.ok_or_else(|| Status::invalid_argument("no balancer"))?;
+        let balancer = request.balancer.ok_or_else(|| Status::invalid_argument("missing balancer"))?;
         let (name, balancer) =
             convert::balancer(&replica.fleet(), balancer).map_err(|err| ApiError::InvalidBalancer(err.0))?;
         let fleet = replica.fleet();
@@ -366,7 +367,7 @@ impl fleet_server::Fleet for Service {
         let is_name = |text: &str| !text.is_empty() && text.len() <= 63 && !text.contains(char::is_control);
         if !is_name(&source) || message.is_empty() {
             return Err(Status::invalid_argument(
-                "an event has a source, of at most 63 letters, and a message",
+                "an event needs a message and a source of 1 to 63 bytes without control characters",
             ));
         }
         // An event is one line.
@@ -423,10 +424,10 @@ impl fleet_server::Fleet for Service {
         match replica.propose(request_id(request.request), change).await? {
             Ok(Reply::Apps { apps }) => match apps.first() {
                 Some(changed) => Ok(Response::new(convert::app_changed_to_pb(changed))),
-                None => Err(Status::internal("an app was scaled without an answer")),
+                None => Err(Status::internal("unexpected state machine reply when scaling an app")),
             },
             Ok(Reply::Done | Reply::Member { .. }) => {
-                Err(Status::internal("an app was scaled without an answer"))
+                Err(Status::internal("unexpected state machine reply when scaling an app"))
             }
             Err(rejection) => Err(rejected(&rejection)),
         }
@@ -447,10 +448,10 @@ impl fleet_server::Fleet for Service {
         match replica.propose(request_id(request.request), change).await? {
             Ok(Reply::Apps { apps }) => match apps.first() {
                 Some(changed) => Ok(Response::new(convert::app_changed_to_pb(changed))),
-                None => Err(Status::internal("a target was set without an answer")),
+                None => Err(Status::internal("unexpected state machine reply when updating a target")),
             },
             Ok(Reply::Done | Reply::Member { .. }) => {
-                Err(Status::internal("a target was set without an answer"))
+                Err(Status::internal("unexpected state machine reply when updating a target"))
             }
             Err(rejection) => Err(rejected(&rejection)),
         }
@@ -474,7 +475,7 @@ impl fleet_server::Fleet for Service {
     }
 
     async fn set_node(&self, request: Request<v1::SetNodeRequest>) -> RpcResult<v1::Node> {
-        // A leader older than 0.3 would take the name of a removed node for a prefix.
+        // A leader older than 0.3 would treat the name of a removed node as a prefix.
         let fleet = self.shared.replica()?.fleet();
         if fleet.supported_schema_version() < SchemaVersion::V0_3
             && let Err(error @ (ApiError::NodeRemoved(_) | ApiError::AmbiguousNode { .. })) =
@@ -552,7 +553,7 @@ pub(super) fn find_app(fleet: &Fleet, app: &AppName) -> Result<Arc<flotilla_raft
     fleet.apps.get(app).cloned().ok_or_else(|| rejected(&Rejection::NoSuchApp { app: app.clone() }))
 }
 
-/// Like [`find_app`]; an app that the caller may not see does not exist.
+/// Like [`find_app`], but reports an app that the caller may not see as not found.
 pub(super) fn find_visible_app(
     fleet: &Fleet,
     visibility: &Visibility,
@@ -568,7 +569,7 @@ fn request_id(id: Option<v1::RequestId>) -> Option<RequestId> {
     id.filter(|id| !id.client.is_empty()).map(|id| RequestId { client: id.client, sequence: id.sequence })
 }
 
-/// All rollouts of one app, newest first; or the newest of every app.
+/// Returns all rollouts of `app`, newest first; if `app` is empty, the newest rollout of every app.
 fn newest_rollouts(fleet: &Fleet, app: &str) -> Vec<(AppName, GenerationId)> {
     if app.is_empty() {
         let newest: BTreeMap<_, _> = fleet.rollouts.keys().cloned().collect();

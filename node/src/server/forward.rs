@@ -1,4 +1,5 @@
-//! Any node answers for the fleet: what only the leader can do is passed on to it, once.
+//! Forwards requests that only the leader can handle, so that clients can use any node. A request is forwarded at most
+//! once.
 
 use std::time::Duration;
 
@@ -7,12 +8,13 @@ use tonic::{Request, Status, transport::Channel};
 use super::error::ApiError;
 use crate::{peer::channel::PeerChannel, replica::Replica, security};
 
-/// Marks a request that a node passed on. Two nodes that disagree about the leader must not send it
-/// back and forth.
+/// Metadata key that marks a forwarded request. It prevents a forwarding loop between two nodes that disagree about the
+/// leader.
 const FORWARDED: &str = "flotilla-forwarded";
-/// How long a former leader may still take to answer: the call itself may have asked it to hand over.
+/// How long to keep waiting for a response after the leader changes: the call itself may have requested the leadership
+/// transfer.
 const FORMER_LEADER_GRACE: Duration = Duration::from_millis(500);
-/// How often a call that was passed on looks who leads.
+/// How often a forwarded call checks whether the leader has changed.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) enum Leader {
@@ -25,7 +27,7 @@ pub(super) fn leader<T>(replica: &Replica, request: &Request<T>) -> Result<Leade
     leader_on(PeerChannel::Forwarded, replica, request)
 }
 
-/// Returns the leader for a call that stays open.
+/// Returns the leader for a long-lived streaming call.
 pub(super) fn leader_for_stream<T>(replica: &Replica, request: &Request<T>) -> Result<Leader, Status> {
     leader_on(PeerChannel::for_watch(), replica, request)
 }
@@ -42,7 +44,7 @@ pub(super) fn leader_for_stale_read<T>(replica: &Replica, request: &Request<T>) 
 fn leader_on<T>(class: PeerChannel, replica: &Replica, request: &Request<T>) -> Result<Leader, Status> {
     match replica.leader() {
         Some(node) if node == replica.me() && replica.has_quorum() => Ok(Leader::Me),
-        // Others may have elected another one: who asks tries them next.
+        // This node has lost its quorum. The others may have elected a new leader, so the client tries them next.
         Some(node) if node == replica.me() => Err(ApiError::NoLeader.into()),
         Some(node) if request.metadata().get(FORWARDED).is_none() => {
             Ok(Leader::Other(replica.peers.channel(node, class).map_err(|_| ApiError::NoLeader)?))
@@ -51,13 +53,13 @@ fn leader_on<T>(class: PeerChannel, replica: &Replica, request: &Request<T>) -> 
     }
 }
 
-/// Waits for the leader's answer until another node leads, or none. The connection to a leader that is cut off would
-/// break only ten seconds later. The error is that of a broken connection: the fate of the call is unknown.
+/// Awaits a forwarded call, and gives up if the leader changes or is lost: a connection to a partitioned leader would
+/// take ten seconds to fail. The error is the same as for a broken connection, so the outcome of the call is unknown.
 pub(super) async fn until_leader_changes<T>(
     replica: &Replica,
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
-    // Whichever is not ready is given up.
+    // The future that does not finish first is dropped.
     tokio::select! {
         biased;
         response = call => response,
@@ -71,10 +73,10 @@ async fn leader_changed(replica: &Replica) -> Status {
         tokio::time::sleep(LEADER_POLL_INTERVAL).await;
     }
     tokio::time::sleep(FORMER_LEADER_GRACE).await;
-    Status::unavailable("the leader was lost before it answered")
+    Status::unavailable("the leader was lost before it responded")
 }
 
-/// Whether another node has passed the request on.
+/// Whether another node has forwarded the request.
 pub(super) fn is_forwarded<T>(request: &Request<T>) -> bool {
     request.metadata().contains_key(FORWARDED)
 }
@@ -85,8 +87,8 @@ pub(super) fn mark<T>(mut request: Request<T>) -> Request<T> {
     request
 }
 
-/// The replica and the message of a call, on the leader. Passes the call on when another node leads; `$client` makes a client of
-/// its service.
+/// On the leader, evaluates to the caller context and the request message. On any other node, forwards the call to the
+/// leader and returns its response; `$client` constructs the gRPC client for that.
 macro_rules! on_leader {
     ($self:ident, $request:ident, $client:path, $method:ident) => {{
         use $crate::server::{authorized::CallerContext, forward};

@@ -1,4 +1,5 @@
-//! `grpc.health.v1`, for load balancers and programs that ask gRPC servers for their health. It says what `/readyz` says.
+//! The `grpc.health.v1` service, for load balancers and other gRPC health checkers. It reports the same status as
+//! `/readyz`.
 
 use std::{pin::Pin, time::Duration};
 
@@ -14,14 +15,14 @@ use crate::{
     node::NodeContext,
 };
 
-/// How often a watcher is looked after.
+/// How often a `Watch` stream checks for a status change.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) struct Service {
     pub(super) shared: NodeContext,
 }
 
-/// `service`: the name of an app; empty or a name of ours = the node.
+/// Returns the status of the app named `service`, or of the node if `service` is empty or starts with `flotilla.v1.`.
 fn status(shared: &NodeContext, service: &str) -> ServingStatus {
     let is_node = service.is_empty() || service.starts_with("flotilla.v1.");
     let is_app = || {

@@ -1,7 +1,7 @@
-//! The access logs of all nodes as one stream, in order of time.
+//! Merges the access logs of all nodes into one stream, ordered by time.
 //!
-//! The node that is asked reads its own log and those of the others, and puts records in order for as long as
-//! [`REORDER_WINDOW`]. Events of the fleet about the app stand between them.
+//! The node that receives the call reads its own log and those of the other nodes, and reorders records within
+//! [`REORDER_WINDOW`]. Fleet events about the app are interleaved with them.
 
 use std::{
     mem,
@@ -26,21 +26,21 @@ use crate::{
     teams::Visibility,
 };
 
-/// How long records are held back, so that those of other nodes can take their place between them.
+/// How long records are buffered, so that records from different nodes can be sorted by time.
 const REORDER_WINDOW: Duration = Duration::from_millis(300);
-/// How long a node may take to answer, and to send what it has kept. After that the others are shown without it.
+/// How long a node may take to respond and send its backlog. After that the stream continues without waiting for it.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long the log is read on after the last record that was kept: a worker may have newer ones, for one tick of its
-/// clock.
+/// How long to keep reading after the backlog when not following: a worker may hold newer records for up to one tick of
+/// its clock.
 const FLUSH_GRACE: Duration = Duration::from_millis(250);
-/// Largest number of records that are held back. The oldest are lost first.
+/// Maximum number of buffered records. The oldest are dropped first.
 const BUFFERED_MAX: usize = 100_000;
-/// Largest number of records in one message.
+/// Maximum number of records in one message.
 const RECORDS_MAX: usize = 1000;
-/// How many messages of nodes may wait for the caller.
+/// Maximum number of messages from nodes that can be queued for the caller.
 const CHANNEL_CAPACITY: usize = 16;
 
-/// The records of this node alone, for the node that was asked.
+/// Streams only this node's records, for the node that merges the logs.
 pub(super) fn local(
     shared: &NodeContext,
     visibility: Visibility,
@@ -67,20 +67,20 @@ struct LocalLogStream {
     shared: NodeContext,
     visibility: Visibility,
     log: Watch,
-    /// Time of the oldest record that is wanted, in microseconds since 1970.
+    /// Time of the oldest record to return, in microseconds since the Unix epoch.
     since: u64,
     request: WatchLogsRequest,
-    /// Whether the caller knows that it has everything that was kept.
+    /// Whether the `is_live` message, which marks the end of the backlog, has been sent.
     live_sent: bool,
-    /// When to stop, once everything that was kept is told.
+    /// When to stop reading if the request does not follow the log. Set once the backlog has been sent.
     deadline: Option<Instant>,
     limiter: RateLimiter,
     _reader: TapSessionGuard,
 }
 
-/// Lets so many records pass in a second.
+/// Limits the number of records per second, with a fixed window.
 struct RateLimiter {
-    /// 0 = all of them.
+    /// Maximum number of records per second; 0 means unlimited.
     max: usize,
     window_start: Instant,
     passed: usize,
@@ -91,7 +91,7 @@ impl RateLimiter {
         Self { max: usize::try_from(max).unwrap_or(usize::MAX), window_start: Instant::now(), passed: 0 }
     }
 
-    /// Returns the number of records that are taken away.
+    /// Drops the records that exceed the limit, and returns how many were dropped.
     fn limit(&mut self, records: &mut Vec<LogRecord>, now: Instant) -> u64 {
         if self.max == 0 {
             return 0;
@@ -122,7 +122,7 @@ impl LocalLogStream {
                 }
                 false => this.log.next().await,
             };
-            // Nothing more was kept, or the proxy ends.
+            // Ends the stream if there are no more records to read, or the proxy has shut down.
             let (lost, batch) = next?;
             let mut records = this.select(&batch);
             let rate_limited = this.limiter.limit(&mut records, Instant::now());
@@ -147,8 +147,8 @@ impl LocalLogStream {
     }
 }
 
-/// Whether a record passes the filters of a request. Events do unless they are not wanted at all: they explain the others.
-/// PURE.
+/// Whether a record passes the filters of a request. Events always pass unless `without_events` is set, because they
+/// give context for the other records. PURE.
 fn matches_filters(request: &WatchLogsRequest, record: &LogRecord) -> bool {
     let WatchLogsRequest { status_min, status_max, path, slow_ms, method, without_events, .. } = request;
     let has_status = (*status_min == 0 || record.status >= *status_min)
@@ -163,7 +163,7 @@ fn matches_filters(request: &WatchLogsRequest, record: &LogRecord) -> bool {
     }
 }
 
-/// The records of all nodes that were asked for, in order of time.
+/// Streams the records of all requested nodes, ordered by time.
 pub(super) fn merged(
     shared: &NodeContext,
     replica: &Arc<Replica>,
@@ -177,7 +177,7 @@ pub(super) fn merged(
     let visibility = Visibility::of_request(request);
     let events =
         EventWatch::new(replica, visibility.clone(), WatchEventsRequest { app, after: 0, since_ms, follow })?;
-    // Without them they are still looked at, but only to say that they are live.
+    // With `without_events` the event stream is still read, but only to send its `is_live` marker.
     let should_send = move |reply: &LogsReply| reply.is_live || !without_events;
     let sender = out.clone();
     tasks.spawn(async move {
@@ -242,7 +242,8 @@ pub(super) fn merged(
     Ok(futures_util::stream::unfold(merging, MergedLogStream::next))
 }
 
-/// Asks for no more than there is after the last record that the caller has. Nodes know ages, by their own clocks. PURE.
+/// Narrows `since_ms` to the time after the caller's last record (`after_us`). Nodes are sent an age, which each
+/// applies to its own clock. PURE.
 fn since_after(request: &WatchLogsRequest, now_us: u64) -> WatchLogsRequest {
     let age_ms = now_us.saturating_sub(request.after_us).div_ceil(1000);
     let since_ms = match (request.after_us, request.since_ms) {
@@ -252,7 +253,7 @@ fn since_after(request: &WatchLogsRequest, now_us: u64) -> WatchLogsRequest {
     WatchLogsRequest { since_ms, ..request.clone() }
 }
 
-/// Passes on what another node has, or why it has nothing.
+/// Relays the records of another node to `sender`, or the reason why they are unavailable.
 async fn stream_from_node(
     replica: Arc<Replica>,
     node: NodeId,
@@ -281,16 +282,16 @@ async fn stream_from_node(
                         }
                     }
                     Ok(None) => return,
-                    Err(_) => break unavailable(format!("{name} has gone")),
+                    Err(_) => break unavailable(format!("{name} disconnected")),
                 }
             }
         }
         Ok(Err(status)) if status.code() == Code::Unimplemented => {
-            unavailable(format!("{name} runs {binary_version}, which keeps no logs"))
+            unavailable(format!("{name} runs {binary_version}, which does not support log streaming"))
         }
         Ok(Err(_)) | Err(_) => unavailable(format!("{name} does not answer")),
     };
-    // The caller may have gone.
+    // The caller may have disconnected.
     let _result = sender.send(reply).await;
 }
 
@@ -298,11 +299,11 @@ struct MergedLogStream {
     inbox: mpsc::Receiver<LogsReply>,
     /// Time of the last record that the caller has already.
     after_us: u64,
-    /// The readers of the nodes, which end with this.
+    /// The tasks that read from the nodes. They are aborted when the stream is dropped.
     _tasks: JoinSet<()>,
-    /// How many sources have not sent everything that they kept.
+    /// Number of sources that have not sent their whole backlog yet; `usize::MAX` if the request does not follow the log.
     pending_sources: usize,
-    /// Time after which nobody waits for them any more.
+    /// When to stop waiting for the pending sources.
     deadline: Instant,
     tick: Interval,
     buffer: LogsReply,
@@ -319,7 +320,7 @@ impl MergedLogStream {
             if self.is_finished {
                 return Some((Ok(take_oldest(&mut self.buffer)), self));
             }
-            // Both are cancel-safe: they lose nothing.
+            // Both branches are cancel-safe.
             tokio::select! {
                 reply = self.inbox.recv() => match reply {
                     Some(reply) => self.push(reply),
@@ -355,7 +356,7 @@ impl MergedLogStream {
     }
 }
 
-/// Takes the oldest records, as many as a message may have.
+/// Removes and returns the oldest buffered records, up to the limit for one message.
 fn take_oldest(buffer: &mut LogsReply) -> LogsReply {
     buffer.records.sort_by_key(|record| record.time_us);
     let rest = buffer.records.split_off(buffer.records.len().min(RECORDS_MAX));
@@ -363,7 +364,7 @@ fn take_oldest(buffer: &mut LogsReply) -> LogsReply {
 }
 
 fn now_micros() -> u64 {
-    #[allow(clippy::disallowed_methods, reason = "records have the time of day")]
+    #[allow(clippy::disallowed_methods, reason = "log records use wall-clock time")]
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     now.map_or(0, |now| u64::try_from(now.as_micros()).unwrap_or(u64::MAX))
 }

@@ -1,7 +1,7 @@
-//! Modules of filters that people bring before they apply an app.
+//! Handles uploads of WebAssembly filter modules, which precede applying an app that uses them.
 //!
-//! The parts are written to the log as they come, so who brings them goes on at the next leader where the last one has
-//! ended. When all are there the leader checks that they fit the digest; only then can apps have the module.
+//! Parts are written to the Raft log as they arrive, so an upload can resume after a leader change. Once all parts are
+//! stored, the leader verifies them against the digest; only then can apps use the module.
 
 use std::sync::Arc;
 
@@ -26,18 +26,15 @@ pub(super) async fn put(
     if size == 0 || size > MODULE_BYTES_MAX as u64 {
         let max = MODULE_BYTES_MAX >> 20;
         return Err(invalid_module(format!(
-            "module {digest} has {size} bytes, and a module has 1 to {max} MiB"
+            "module {digest} has {size} bytes; the size must be 1 byte to {max} MiB"
         )));
     }
     if data.len() > MODULE_PART_BYTES_MAX {
         let max = MODULE_PART_BYTES_MAX >> 10;
-        return Err(invalid_module(format!(
-            "a part of a module has {} bytes; at most {max} KiB",
-            data.len()
-        )));
+        return Err(invalid_module(format!("module part has {} bytes; the limit is {max} KiB", data.len())));
     }
     if offset == 0 && !data.is_empty() && !data.starts_with(b"\0asm") {
-        return Err(invalid_module(format!("{digest} is no WebAssembly module: those begin with `\\0asm`")));
+        return Err(invalid_module(format!("{digest} is not a WebAssembly module: missing `\\0asm` header")));
     }
     let lookup = |fleet: &Fleet| {
         let lookup = fleet.modules.get(&digest);
@@ -59,7 +56,7 @@ pub(super) async fn put(
     if stored == size {
         let change = verify(caller, digest, module).await?;
         caller.propose(None, change).await?.map_err(|rejection| rejected(&rejection))?;
-        info!(module = %digest, bytes = size, "module brought");
+        info!(module = %digest, bytes = size, "module uploaded");
     }
     Ok(v1::PutModuleReply { stored, complete: stored == size })
 }
@@ -68,7 +65,8 @@ pub(super) fn digest(text: &str) -> Result<ModuleDigest, Status> {
     text.parse().map_err(invalid_module)
 }
 
-/// Brings the modules that the apps of a backup have. What cannot be had is missed by those apps.
+/// Restores the modules that the apps of a backup use. A failure is only logged here; the affected apps then fail to
+/// restore.
 pub(super) async fn restore(replica: &Replica, backup: &Fleet) {
     let named = backup.referenced_modules();
     for (digest, module) in backup.modules.iter().filter(|(digest, _)| named.contains(*digest)) {
@@ -77,7 +75,7 @@ pub(super) async fn restore(replica: &Replica, backup: &Fleet) {
             None => restore_parts(replica, *digest, module).await,
         };
         if let Err(status) = result {
-            warn!(module = %digest, error = status.message(), "a module does not come back");
+            warn!(module = %digest, error = status.message(), "failed to restore a module");
         }
     }
 }
@@ -90,11 +88,11 @@ async fn restore_parts(replica: &Replica, digest: ModuleDigest, module: &Module)
     }
     let uploaded = replica.fleet().modules.get(&digest).cloned();
     let change =
-        verify(replica, digest, uploaded.ok_or_else(|| Status::aborted("the module is gone"))?).await?;
+        verify(replica, digest, uploaded.ok_or_else(|| Status::aborted("the module was removed"))?).await?;
     replica.propose(None, change).await?.map(drop).map_err(|rejection| rejected(&rejection))
 }
 
-/// Adds a part, which is too small for the audit.
+/// Stores one part of a module. Individual parts are not recorded in the audit log.
 async fn add_part(
     replica: &Replica,
     digest: ModuleDigest,
@@ -105,9 +103,10 @@ async fn add_part(
     replica.propose(None, change).await?.map(drop).map_err(|rejection| rejected(&rejection))
 }
 
-/// Keeps a module for somebody who is about to apply an app with it. Returns false if it has just gone.
+/// Extends the retention of a module, because an app that uses it is about to be applied. Returns false if it has just
+/// been removed.
 async fn retain(replica: &Replica, digest: ModuleDigest, module: &Module) -> Result<bool, Status> {
-    // One that was asked for a moment ago stays long enough, and costs no entry in the log.
+    // A recently requested module is retained long enough already, which saves a log entry.
     if replica.now().since(module.since) < MODULE_KEPT_FOR / 4 {
         return Ok(true);
     }
@@ -115,7 +114,8 @@ async fn retain(replica: &Replica, digest: ModuleDigest, module: &Module) -> Res
     Ok(replica.propose(None, change).await?.is_ok())
 }
 
-/// The change that lets apps have a module of which all parts are there. One that is not what its digest says is discarded.
+/// Verifies a fully uploaded module, and returns the change that makes it available to apps. A module that is invalid
+/// or does not match its digest is discarded.
 async fn verify(replica: &Replica, digest: ModuleDigest, module: Arc<Module>) -> Result<Change, Status> {
     let begun = module.begun;
     let checked = tokio::task::spawn_blocking(move || {
@@ -123,7 +123,7 @@ async fn verify(replica: &Replica, digest: ModuleDigest, module: Arc<Module>) ->
         check_module(&code).map_err(|reason| format!("module {digest} {reason}"))
     });
     if let Err(reason) = checked.await.map_err(|err| Status::internal(err.to_string()))? {
-        // If somebody else has found that out as well, there is nothing left to discard.
+        // A concurrent request may have discarded the module already.
         let change = Change::Module { module: digest, change: ModuleChange::Discard { begun } };
         drop(replica.propose(None, change).await);
         return Err(invalid_module(reason));

@@ -10,7 +10,7 @@ use flotilla_raft_store::{Availability, Fleet, Member, NodeId};
 
 use super::error::ApiError;
 
-/// Most names that the error about an ambiguous prefix lists.
+/// Maximum number of names listed in the error for an ambiguous prefix.
 const MATCHES_SHOWN_MAX: usize = 5;
 
 /// Finds a member by its name, else by its id, else by a prefix of exactly one name.
@@ -99,7 +99,7 @@ mod tests {
             ("ams", "ams-1"),
             ("again", "again"),
             ("ag", "again"),
-            // A name comes before an id.
+            // A name takes precedence over an id.
             ("8", "8"),
             ("n3", "there is no node `n3`: it was removed"),
             // The id of a removed node, and a prefix of `4x`.

@@ -1,4 +1,4 @@
-//! What a user's word about a node leads to.
+//! Handles operator actions on a node: cordon, drain, remove, promote, demote and leadership transfer.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use tonic::Status;
 use super::{error::ApiError, names};
 use crate::{elections, replica::Replica};
 
-/// The change of the fleet that a request asks for. PURE.
+/// Translates a `SetNodeRequest` into a change of the fleet. PURE.
 pub(super) fn change(fleet: &Fleet, request: &v1::SetNodeRequest) -> Result<(NodeId, Change), Status> {
     let (node, member) = names::node_of(fleet, request)?;
     let set = |availability| Ok((node, Change::SetAvailability { node, availability }));
@@ -23,9 +23,9 @@ pub(super) fn change(fleet: &Fleet, request: &v1::SetNodeRequest) -> Result<(Nod
         (Action::Demote, _) => vote(VoterPreference::Never),
         (Action::Cordon, Availability::Active | Availability::Cordoned) => set(Availability::Cordoned),
         (Action::Uncordon, Availability::Active | Availability::Cordoned) => set(Availability::Active),
-        (Action::Cordon | Action::Uncordon, _) => refuse(format!("node {name} gives its traffic up now")),
+        (Action::Cordon | Action::Uncordon, _) => refuse(format!("node {name} is draining")),
         (Action::Undrain, Availability::Draining | Availability::Active) => set(Availability::Active),
-        (Action::Undrain, _) => refuse(format!("node {name} does not give its traffic up")),
+        (Action::Undrain, _) => refuse(format!("node {name} is not draining")),
         (Action::Drain | Action::Remove, _) => {
             let millis = |ms: Option<u64>, default| ms.map_or(default, Duration::from_millis);
             Ok((
@@ -40,22 +40,22 @@ pub(super) fn change(fleet: &Fleet, request: &v1::SetNodeRequest) -> Result<(Nod
             ))
         }
         (Action::Unspecified | Action::Lead, _) => {
-            Err(Status::invalid_argument("it is not said what to do with the node"))
+            Err(Status::invalid_argument("no action specified for the node"))
         }
     }
 }
 
-/// Makes another voter the leader: the `wanted` one, or the fittest if that is empty. Returns who it is.
+/// Transfers leadership to the voter `target`, or to the best candidate if that is empty. Returns the new leader.
 pub(super) async fn transfer_leadership(replica: &Replica, target: &str) -> Result<NodeId, Status> {
     let refuse = |reason: String| ApiError::LeadershipTransferFailed(reason);
     let to = match target {
         "" => elections::pick_transferee(replica)
-            .ok_or_else(|| refuse("no other voter is there and has room on its disk".to_owned()))?,
+            .ok_or_else(|| refuse("no other voter is up and has free disk space".to_owned()))?,
         target => {
             let fleet = replica.fleet();
             let (node, member) = names::node(&fleet, target)?;
             if !elections::is_voter(replica, node) {
-                return Err(refuse(format!("node {} has no vote", member.name)).into());
+                return Err(refuse(format!("node {} is not a voter", member.name)).into());
             }
             node
         }
@@ -63,7 +63,7 @@ pub(super) async fn transfer_leadership(replica: &Replica, target: &str) -> Resu
     if to != replica.me() {
         elections::transfer_leadership(replica, to).await.map_err(|err| match replica.leader_term() {
             Some(_) => refuse(format!("{err:#}")),
-            // Another hand-over came first, so the caller asks the new leader.
+            // Another leadership transfer happened first, so the client retries on the new leader.
             None => ApiError::NoLeader,
         })?;
     }

@@ -1,5 +1,5 @@
-//! What members say to each other. A call that names another cluster or node is refused before
-//! anything in it is looked at: addresses are reused, identities are not.
+//! The `Peer` gRPC service, for RPCs between members. A call addressed to another cluster or node is rejected before
+//! its contents are used, because addresses can be reused and identities cannot.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -29,10 +29,10 @@ pub(super) struct Service {
 }
 
 impl Service {
-    /// The replica, if the message is meant for it and comes from a node of the same cluster.
+    /// Checks that a message is addressed to this cluster and node. Returns this node's `Replica` and the sender's id.
     fn check_envelope(&self, envelope: Option<&v1::Envelope>) -> Result<(Arc<Replica>, NodeId), Status> {
         let replica = self.shared.replica()?;
-        let envelope = envelope.ok_or_else(|| ApiError::WrongNode("it names no receiver".to_owned()))?;
+        let envelope = envelope.ok_or_else(|| ApiError::WrongNode("it has no envelope".to_owned()))?;
         let me = &replica.identity;
         if envelope.cluster_id != me.cluster.0 {
             let reason = format!(
@@ -67,7 +67,7 @@ impl Peer for Service {
         replica.check_append(&request)?;
         replica.record_leader_contact(&request.vote);
         if let Some(reason) = &replica.store_error {
-            // The caller may know the leader, and nothing else.
+            // Pass on only a heartbeat, so that Raft learns the leader without storing anything.
             let heartbeat = AppendEntriesRequest {
                 prev_log_id: None,
                 entries: Vec::new(),
@@ -121,7 +121,7 @@ impl Peer for Service {
             (metrics.current_term, metrics.current_leader)
         };
         if replica.store_error.is_some() || leadership != (term, Some(from)) {
-            let reason = format!("node {from} does not lead in term {term} as far as this node knows");
+            let reason = format!("this node does not recognize node {from} as the leader in term {term}");
             return Err(Status::failed_precondition(reason));
         }
         replica.peers.transfer_term.store(term, Ordering::Relaxed);
@@ -135,7 +135,7 @@ impl Peer for Service {
     ) -> Result<Response<v1::InstallSnapshotReply>, Status> {
         let mut chunks = request.into_inner();
         let Some(Part::Head(head)) = chunks.message().await?.and_then(|chunk| chunk.part) else {
-            return Err(Status::invalid_argument("a snapshot begins with its head"));
+            return Err(Status::invalid_argument("snapshot stream must start with a header"));
         };
         let (replica, from) = self.check_envelope(head.envelope.as_ref())?;
         let vote = convert::vote(head.vote).map_err(ApiError::from)?;
@@ -143,7 +143,7 @@ impl Peer for Service {
             decode_snapshot_meta(&head.meta).map_err(|err| Status::invalid_argument(err.to_string()))?;
         replica.check_snapshot(&vote, meta.last_log_id)?;
         replica.record_leader_contact(&vote);
-        // It is received, and then written once more.
+        // The snapshot needs twice its size on disk: it is received into one file and then written again.
         if replica.store_error.is_some() || !replica.store.has_space_for(head.size_bytes.saturating_mul(2)) {
             return Err(ApiError::DiskFailure(replica.disk().problem).into());
         }
@@ -152,16 +152,17 @@ impl Peer for Service {
         let mut received: u64 = 0;
         while let Some(chunk) = chunks.message().await? {
             let Some(Part::Data(data)) = chunk.part else {
-                return Err(Status::invalid_argument("a snapshot has one head"));
+                return Err(Status::invalid_argument("expected a data chunk after the snapshot header"));
             };
             received += data.len() as u64;
             if received > head.size_bytes {
-                return Err(Status::invalid_argument("a snapshot is longer than announced"));
+                return Err(Status::invalid_argument("snapshot is larger than its declared size"));
             }
             file.write_all(&data).await.map_err(raft_error)?;
         }
         if received != head.size_bytes {
-            let reason = format!("a snapshot of {} bytes ended after {received}", head.size_bytes);
+            let reason =
+                format!("snapshot is truncated: expected {} bytes, received {received}", head.size_bytes);
             return Err(Status::data_loss(reason));
         }
         file.flush().await.map_err(raft_error)?;
@@ -202,7 +203,7 @@ impl Peer for Service {
 
     async fn recall(&self, request: Request<v1::RecallRequest>) -> Result<Response<v1::RecallReply>, Status> {
         let (replica, request) = (self.shared.replica()?, request.into_inner());
-        // Members of a cluster that this one was recovered from call under its id, and are answered too.
+        // Members of a cluster that this one was recovered from use the former cluster id, and are served too.
         let is_former =
             |from: &v1::Envelope| replica.fleet().cluster.formerly.iter().any(|id| id.0 == from.cluster_id);
         if !request.envelope.as_ref().is_some_and(is_former) {
@@ -224,10 +225,10 @@ impl Peer for Service {
             SyncError::Failed(reason) => Status::unavailable(reason),
         };
         sync::check_term(&fleet, request.term).map_err(to_status)?;
-        let balancer = request.balancer.ok_or_else(|| Status::invalid_argument("no balancer"))?;
+        let balancer = request.balancer.ok_or_else(|| Status::invalid_argument("missing balancer"))?;
         let (name, balancer) = convert::balancer(&fleet, balancer).map_err(ApiError::from)?;
         let services = convert::services(request.services).map_err(ApiError::from)?;
-        debug!(%from, term = request.term, balancer = name, "tell balancer for the leader");
+        debug!(%from, term = request.term, balancer = name, "syncing a balancer on behalf of the leader");
         let outcome = replica.local_syncer.reconcile(request.term, &name, &balancer.kind, &services).await;
         Ok(Response::new(convert::outcome_to_pb(&outcome.map_err(to_status)?)))
     }
@@ -241,7 +242,7 @@ impl Peer for Service {
         let member = convert::member(request.member).map_err(ApiError::from)?;
         let fleet = replica.fleet();
         if !fleet.members.contains_key(&from) {
-            return Err(ApiError::WrongNode(format!("node {from} is no member")).into());
+            return Err(ApiError::WrongNode(format!("node {from} is not a member")).into());
         }
         debug!(%from, address = %member.cluster_address, "member announced itself");
         let is_leader = replica.leader_term().is_some();
@@ -254,12 +255,12 @@ impl Peer for Service {
         if is_leader && has_moved && is_duplicate {
             return Err(ApiError::DuplicateNode(from).into());
         }
-        // One that is led leaves it to the leader, which knows whether the old address is still in use.
+        // A follower with a leader leaves the update to the leader, which knows whether the old address is still in use.
         if is_leader || replica.leader().is_none() {
             replica.peers.set_announced_address(from, member.cluster_address.clone());
         }
         if is_leader {
-            // Whether it was accepted shows in the fleet; the sender repeats itself until it does.
+            // The sender retries until it sees the update in the fleet state.
             let response = replica.propose(None, Change::UpdateMember { node: from, member }).await?;
             if let Err(rejection) = response {
                 return Err(super::error::rejected(&rejection));

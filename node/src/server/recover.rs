@@ -1,7 +1,7 @@
-//! Whether a cluster may be founded anew from this node, and what would be missing then.
+//! Checks whether the cluster may be recovered (forced into a new cluster) from this node, and reports what would be lost.
 //!
-//! Not while the voters that are there can still elect a leader, and not from a node that knows less than another one that is
-//! there: both would throw away what was acknowledged.
+//! Recovery is rejected while the reachable voters can still elect a leader, or if a reachable node has a longer log
+//! than this one: both would discard acknowledged changes.
 
 use std::sync::Arc;
 
@@ -12,14 +12,14 @@ use tonic::Status;
 use super::error::ApiError;
 use crate::{config::Config, consistency::poll, elections::is_voter, replica::Replica};
 
-/// Another member, as this node finds it now.
+/// The state of another member, as polled by this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct PeerState {
     name: String,
     is_voter: bool,
-    /// Whether the member answers, has a current store, and shares this node's history.
+    /// Whether the member responds, has a current store, and shares this node's log history.
     can_vote: bool,
-    /// The member's last log index and the leader that it knows; `None` = the member does not answer.
+    /// The member's last log index and its current leader; `None` if it does not respond or its log is not comparable.
     progress: Option<(u64, Option<NodeId>)>,
 }
 
@@ -34,7 +34,7 @@ enum OwnVote {
 pub(super) async fn preflight(replica: &Arc<Replica>, config: &Config) -> Result<v1::RecoverReply, Status> {
     let fleet = replica.fleet();
     if let Some(leader) = replica.leader_status().leader {
-        let reason = format!("node {} leads, and answers", fleet.node_name(leader));
+        let reason = format!("node {} is the leader and is reachable", fleet.node_name(leader));
         return Err(ApiError::NothingToRecover(reason).into());
     }
     if fleet.member(replica.me()).is_err() {
@@ -43,7 +43,7 @@ pub(super) async fn preflight(replica: &Arc<Replica>, config: &Config) -> Result
         return Err(ApiError::NothingToRecover(reason.to_owned()).into());
     }
     if !replica.store.has_free_space() {
-        // Another store has to be written, and this one is kept.
+        // Recovery writes a new store and keeps the current one.
         return Err(ApiError::DiskFull { free_bytes: replica.store.free_bytes().unwrap_or(0) }.into());
     }
     let others = poll_peers(replica, &fleet, config).await;
@@ -83,7 +83,7 @@ async fn poll_peers(replica: &Replica, fleet: &Fleet, config: &Config) -> Vec<Pe
     let view = poll::collect_view(replica, &transport, poll::Phase::Running, poll::Leadership::Assumed).await;
     let other = |node: &NodeId| {
         let peer = view.peers.iter().find(|peer| peer.id == *node);
-        // The log index of another history says nothing about which is newer.
+        // Log indexes of diverged histories are not comparable.
         let comparable = peer.filter(|peer| peer.difference.is_none() || peer.leader.is_some());
         PeerState {
             name: fleet.node_name(*node),
@@ -96,24 +96,24 @@ async fn poll_peers(replica: &Replica, fleet: &Fleet, config: &Config) -> Vec<Pe
     others.map(other).collect()
 }
 
-/// Why the cluster must not be recovered from this node. PURE.
+/// Returns why the cluster must not be recovered from this node, or `None` if it may be. PURE.
 fn rejection_reason(me: &str, own_vote: OwnVote, index: u64, others: &[PeerState]) -> Option<String> {
     let voting = || others.iter().filter(|other| other.is_voter);
     let voters = voting().count() + usize::from(own_vote != OwnVote::None);
     let present = voting().filter(|other| other.can_vote).count() + usize::from(own_vote == OwnVote::Counts);
     if present * 2 > voters {
         return Some(format!(
-            "{present} of {voters} voters are there, which is a majority: they elect a leader within seconds"
+            "{present} of {voters} voters are reachable, which is a majority: they will elect a leader within seconds"
         ));
     }
     let with_leader = others.iter().find(|other| matches!(other.progress, Some((_, Some(_)))));
     if let Some(with_leader) = with_leader {
-        return Some(format!("node {} knows a leader", with_leader.name));
+        return Some(format!("node {} has a leader", with_leader.name));
     }
     let furthest = others.iter().filter_map(|other| Some((other.progress?.0, &other.name))).max();
     let (max_index, name) = furthest.filter(|(max_index, _)| *max_index > index)?;
     Some(format!(
-        "node {name} is there, too, and has entries up to {max_index}, where {me} has them up to {index}: recover on {name}"
+        "node {name} is reachable and has log entries up to {max_index}, while {me} has them up to {index}: recover on {name}"
     ))
 }
 
@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn only_the_most_up_to_date_node_of_a_minority_may_recover_the_cluster() {
-        /// Voter, last index, whether it knows a leader.
+        /// Whether the peer is a voter and, if it responds, its last log index and whether it has a leader.
         type PeerCase = (bool, Option<(u64, bool)>);
         let check = |others: &[PeerCase], expected: Option<&str>| {
             let other = |(number, (is_voter, says)): (usize, &PeerCase)| PeerState {
@@ -139,12 +139,12 @@ mod tests {
             assert!(same || (actual.is_none() && expected.is_none()), "{others:?}: {actual:?}");
         };
         check(&[(true, None), (true, None)], None);
-        check(&[(true, Some((90, false))), (true, None)], Some("2 of 3 voters are there"));
+        check(&[(true, Some((90, false))), (true, None)], Some("2 of 3 voters are reachable"));
         let lost = [(true, None), (true, None), (true, None)];
         check(&[&lost[..], &[(true, Some((100, false)))]].concat(), None);
         check(&[&lost[..], &[(true, Some((101, false)))]].concat(), Some("recover on n5"));
-        check(&[&lost[..], &[(true, Some((90, true)))]].concat(), Some("n5 knows a leader"));
-        // One that only learns may know more, and does not count for a majority.
+        check(&[&lost[..], &[(true, Some((90, true)))]].concat(), Some("n5 has a leader"));
+        // A learner may have a longer log, but does not count towards a majority.
         check(&[(true, None), (true, None), (false, Some((101, false)))], Some("recover on n4"));
         check(&[(true, None), (true, None), (false, Some((99, false)))], None);
     }

@@ -27,9 +27,9 @@ use crate::{
 
 mod plan;
 
-/// Most secrets and certificates that are proposed at once, so that they share log entries.
+/// Maximum number of secrets and certificates that are proposed concurrently, so that they share log entries.
 const CONCURRENT_PUTS: usize = 64;
-/// Most warnings in a reply, which must fit into one gRPC message. A last one gives the number of the others.
+/// Maximum number of warnings in a reply, which must fit into one gRPC message. A final warning counts the omitted ones.
 const WARNINGS_MAX: usize = 1_000;
 
 /// A restore request with all its parts.
@@ -51,7 +51,7 @@ impl Upload {
                 upload.backup_key = backup_key;
             }
             if (upload.file.len() + data.len()) as u64 > backup::BYTES_MAX {
-                return Err(ApiError::InvalidBackup("is larger than any fleet".to_owned()).into());
+                return Err(ApiError::InvalidBackup("exceeds the maximum size".to_owned()).into());
             }
             upload.file.extend(data);
         }
@@ -63,7 +63,7 @@ impl Upload {
     }
 }
 
-/// The applied state as a file. `is_led`: this is the leader's, so nothing that was acknowledged is missing.
+/// Encodes the applied state as a backup file. `is_leader` means that the state includes every acknowledged change.
 pub(super) async fn backup(replica: Arc<Replica>, is_leader: bool) -> Result<Vec<u8>, Status> {
     // Without its store a node has only the part of the state that it serves.
     if let Some(reason) = &replica.store_error {
@@ -188,7 +188,7 @@ fn build_plan(replica: &Replica, saved: &Fleet, keyring: &Keyring, dry_run: bool
         for (digest, module) in
             saved.referenced_modules().iter().filter_map(|of| saved.modules.get_key_value(of))
         {
-            // An app whose module has no room is missed with that reason.
+            // If a module does not fit, the apps that use it are reported as not restored.
             drop(fleet.expect_module(*digest, module.size));
         }
     }
@@ -223,7 +223,7 @@ async fn execute(caller: &CallerContext, plan: &mut Plan) -> Result<(), Status> 
                 // Another client has changed the fleet since the plan was made.
                 Err(rejection) => {
                     plan.missing.push(RestoreIssue {
-                        item: "a part of it".to_owned(),
+                        item: "part of the backup".to_owned(),
                         reason: rejection.to_string(),
                     });
                 }
@@ -233,7 +233,7 @@ async fn execute(caller: &CallerContext, plan: &mut Plan) -> Result<(), Status> 
     Ok(())
 }
 
-/// Runs `work` off the runtime: ten thousand apps take a while, and heartbeats must not wait for them.
+/// Runs `work` on the blocking pool: processing 10,000 apps is slow and must not delay heartbeats.
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {

@@ -1,4 +1,4 @@
-//! Requests about single targets of an app.
+//! Handles requests that drain, undrain or reweight a single target of an app.
 
 use flotilla_api::v1::{SetTargetRequest, set_target_request::Action};
 use flotilla_raft_store::{App, Change, Fleet, TargetOverride, pools_emptied};
@@ -7,8 +7,8 @@ use tonic::Status;
 use super::error::ApiError;
 use crate::{convert, rollout::observed::ObservedState};
 
-/// The change for a request. The target may be one of the wanted spec or of the serving one, and the check for the
-/// last target applies to the version that takes the traffic. PURE.
+/// Builds the change for a request. The target may be in the desired spec or in the serving one. The last-target check
+/// applies to the version that receives the traffic. PURE.
 pub(super) fn prepare_change(
     fleet: &Fleet,
     stored: &App,
@@ -28,7 +28,8 @@ pub(super) fn prepare_change(
     Ok(Change::SetTarget { app, target, order: target_override })
 }
 
-/// What a request asks for, unless the app has no such target or clients would find none any more. PURE.
+/// Converts a request to a target override. Fails if the app has no such target, or if a pool would be left without a
+/// usable target. PURE.
 fn validate_override(
     app: &App,
     request: &SetTargetRequest,

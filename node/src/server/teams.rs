@@ -93,7 +93,7 @@ impl Teams for Service {
             secrets.into_iter().map(Object::Secret).chain(certificates.into_iter().map(Object::Certificate)),
         );
         if objects.is_empty() {
-            return Err(invalid("no app, secret or certificate is named"));
+            return Err(invalid("no app, secret or certificate was specified"));
         }
         let change = match release {
             true => TeamChange::Release { name: name.clone(), objects },
@@ -115,8 +115,8 @@ async fn propose(
     result.map(drop).map_err(|rejection| rejected(&rejection))
 }
 
-/// Finds the apps and certificates that a change would put outside their grants or into a conflict. With a `hint`, one of
-/// `team` refuses the change. The others are returned as warnings.
+/// Finds the apps and certificates that would violate their grants or conflict with others after a change. If `hint` is
+/// set, a violation by `team` rejects the change. All other violations are returned as warnings.
 async fn check_consequences(
     replica: &CallerContext,
     team: &str,
@@ -137,7 +137,7 @@ async fn check_consequences(
                 continue;
             }
             if let Some(hint) = hint.filter(|_| owner == Some(&team)) {
-                let message = format!("nothing was changed, because afterwards: {message}");
+                let message = format!("nothing was changed, because this would be the result: {message}");
                 return Err(status(Code::FailedPrecondition, &message, code, &format!("{help}; {hint}")));
             }
             warnings.push(format!("{message}; {help}"));
@@ -153,7 +153,7 @@ fn describe(fleet: &Fleet, name: &str) -> Result<v1::Team, Status> {
 
 fn not_found(name: &str) -> Status {
     let help = "`flotilla team list` shows the teams, and `flotilla team add` creates one";
-    status(Code::NotFound, &format!("there is no team {name}"), "E0622", help)
+    status(Code::NotFound, &format!("team {name} does not exist"), "E0622", help)
 }
 
 fn invalid(reason: &str) -> Status {

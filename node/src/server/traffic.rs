@@ -1,4 +1,4 @@
-//! What the apps had to do on all nodes together.
+//! Aggregates the traffic history of apps across all nodes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,9 +18,9 @@ use crate::{
     traffic_history::{STEP_MS, Steps, current_step, merge, steps_to_pb},
 };
 
-/// How long a node may take to say what it had to do. The others are told without it.
+/// How long a peer may take to send its traffic history. After that, the reply is sent without that peer's traffic.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How much later than here a step may end on another node, whose clock differs.
+/// How much later a step may end on another node because of clock skew.
 const CLOCK_SKEW_ALLOWANCE: Duration = Duration::from_millis(500);
 
 struct TrafficWatch {
@@ -63,7 +63,7 @@ pub(super) fn aggregate(
 }
 
 impl TrafficWatch {
-    /// The steps that have ended on all nodes since the last that was told.
+    /// Sums the traffic of all nodes for the steps that have ended since the last reply.
     async fn collect(&self) -> TrafficReply {
         let after = self.request.get_ref().after;
         let local_reply = local(&self.shared, &self.request);
@@ -82,7 +82,7 @@ impl TrafficWatch {
                 None => silent.push(name.clone()),
             }
         }
-        // One whose clock is ahead has begun the next one.
+        // A node whose clock is ahead may already report the next step.
         steps.retain(|step, _| (after + 1..=local_reply.index).contains(step));
         TrafficReply {
             index: local_reply.index.max(after),

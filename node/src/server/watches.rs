@@ -1,4 +1,4 @@
-//! Answers that go on for as long as somebody watches: exports, events and rollouts.
+//! Streaming responses that last as long as the client watches: exports, events and rollouts.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -23,12 +23,12 @@ use crate::{
     teams::Visibility,
 };
 
-/// How often a watcher looks although nothing fired: ages in `waiting` change by themselves.
+/// How often a watch is refreshed without a notification, because the ages in `waiting` change over time.
 const WATCH_REFRESH: Duration = Duration::from_secs(1);
-/// Shortest time between two looks at a rollout that has not moved. Every step of any other app wakes its watcher.
+/// Minimum time between two polls of an unchanged rollout. Every rollout step of any other app also wakes the watcher.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What a load balancer shall have, once or after every change.
+/// Streams the configuration for an external load balancer, once or after every change.
 pub(super) struct ExportWatch {
     replica: Arc<Replica>,
     services: watch::Receiver<Arc<Services>>,
@@ -53,7 +53,7 @@ impl ExportWatch {
                 return Some((Err(ApiError::NoLeader.into()), None));
             }
             let services = this.services.borrow_and_update().clone();
-            // Index 0: this leader has not looked yet.
+            // Index 0 means that this leader has not computed the services yet.
             if services.index > 0
                 && let Some(export) = this.export(&services)
                 && this.last.as_ref() != Some(&export)
@@ -64,7 +64,7 @@ impl ExportWatch {
                 let again = this.request.watch;
                 return Some((Ok(reply), again.then_some(this)));
             }
-            // Cancel-safe: watch channels remember that they changed. A closed one ends the node anyway.
+            // Cancel-safe: a watch channel keeps its changed flag. If it is closed, the node is shutting down anyway.
             tokio::select! {
                 _ = this.services.changed() => {}
                 () = tokio::time::sleep(WATCH_REFRESH) => {}
@@ -72,7 +72,7 @@ impl ExportWatch {
         }
     }
 
-    /// `None`: this leader has not heard from all nodes yet.
+    /// Renders the export. Returns `None` until this leader has received reports from all nodes.
     fn export(&self, services: &Services) -> Option<Export> {
         use v1::export_request::Format;
         let selected = services.for_apps(&self.apps);
@@ -97,7 +97,7 @@ impl ExportWatch {
     }
 }
 
-/// What happened and, if it is followed, what happens.
+/// Streams past events and, with `follow`, new ones as they occur.
 pub(super) struct EventWatch {
     fleet: watch::Receiver<Arc<Fleet>>,
     visibility: Visibility,
@@ -120,7 +120,7 @@ impl EventWatch {
         {
             find_visible_app(&fleet, &visibility, app)?;
         }
-        // By the clock that the events are stamped with, whatever this machine's own says.
+        // Use the clock that timestamps the events, not this machine's clock.
         let now = fleet.wall_time(replica.now());
         let since = request.since_ms.map_or(Timestamp(0), |ms| Timestamp(now.0.saturating_sub(ms)));
         let query = convert::EventQuery { app, after: request.after, since };
@@ -138,13 +138,13 @@ impl EventWatch {
                 let again = this.follow;
                 return Some((Ok(reply), again.then_some(this)));
             }
-            // Closed when the node ends.
+            // The channel closes when the node shuts down.
             this.fleet.changed().await.ok()?;
         }
     }
 }
 
-/// The rollout after every change of it, until it has finished or this node no longer leads.
+/// Streams the status of a rollout after every change, until it has finished or this node is no longer the leader.
 pub(super) fn rollout(
     replica: Arc<Replica>,
     app: AppName,
@@ -192,7 +192,7 @@ pub(super) fn rollout(
                     return Some((Ok(current), watcher));
                 }
                 tokio::time::sleep(MIN_POLL_INTERVAL).await;
-                // Cancel-safe: watch channels remember that they changed. A closed one ends the node anyway.
+                // Cancel-safe: a watch channel keeps its changed flag. If it is closed, the node is shutting down anyway.
                 tokio::select! {
                     _ = fleet.changed() => {}
                     _ = reports.changed() => {}

@@ -1,4 +1,4 @@
-//! What must be the case once all trouble is over.
+//! The invariants that must hold once all faults have ended and the cluster has converged.
 
 use flotilla_raft_store::{Fleet, GenerationState, NodeId, Promotion, RolloutState};
 use flotilla_spec::AppName;
@@ -6,7 +6,7 @@ use flotilla_spec::AppName;
 use super::fake_proxy::FakeProxy;
 use crate::rollout::pace;
 
-/// What does waits for ever, and so does who waits for it.
+/// Whether a rollout is blocked until a user promotes or resumes it, or waits for another app's rollout that is.
 fn waits_for_a_user(fleet: &Fleet, name: &AppName) -> bool {
     let Some((generation, rollout)) = fleet.newest_rollout(name) else { return false };
     let policy = &fleet.generations[&(name.clone(), generation)].spec.rollout;
@@ -28,7 +28,7 @@ fn waits_for_a_user(fleet: &Fleet, name: &AppName) -> bool {
             && fleet.next_host_owners(name).keys().any(|next_owner| waits_for_a_user(fleet, next_owner)))
 }
 
-/// What is not yet as it should be in the end.
+/// Describes the first thing that has not converged yet; `None` if everything has.
 pub(crate) fn convergence_error<'a>(
     fleet: &Fleet,
     nodes: impl Iterator<Item = (NodeId, &'a FakeProxy)> + Clone,
@@ -47,19 +47,19 @@ pub(crate) fn convergence_error<'a>(
             if serving != fleet.newest_serving_generation(id, name) {
                 return Some(format!("{name}: node {id} serves {serving:?}"));
             }
-            // A rollout that stopped where it stood may stand on two generations, and a first one
-            // that failed may leave what it superseded.
+            // A paused rollout may be split across two generations, and a failed first rollout may leave behind the
+            // generation that it superseded.
             if app.serving.is_none() || rollout.state == RolloutState::Paused {
                 continue;
             }
             let assigned: Vec<_> = fleet.assignments_of(id, name).map(|(generation, _)| generation).collect();
             if assigned.iter().any(|generation| Some(*generation) != app.serving) {
-                return Some(format!("{name}: node {id} is asked for {assigned:?}"));
+                return Some(format!("{name}: node {id} is assigned {assigned:?}"));
             }
         }
         for (generation, record) in fleet.generations_of(name) {
             if record.state == GenerationState::Draining {
-                return Some(format!("{name}: {generation} drains"));
+                return Some(format!("{name}: {generation} is draining"));
             }
         }
     }

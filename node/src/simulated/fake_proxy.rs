@@ -1,4 +1,4 @@
-//! What stands for a proxy where no traffic is: it does as the agent's plan says.
+//! A stand-in for the data plane that executes the agent's plan without handling real traffic.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,11 +22,11 @@ pub(crate) struct FakeProxy {
     running: BTreeMap<GenerationKey, GenerationPhase>,
     pins: BTreeMap<GenerationKey, u64>,
     rejected: BTreeSet<GenerationKey>,
-    /// Totals of what each generation did here, since the process began.
+    /// Counters of each generation since the process started.
     pub(crate) stats: BTreeMap<GenerationKey, GenerationStats>,
-    /// The targets pass their checks.
+    /// Whether the targets pass their health checks.
     pub(crate) targets_healthy: bool,
-    /// Something else holds the ports that are to be bound.
+    /// Whether binding ports fails, as if another process held them.
     pub(crate) bind_fails: bool,
 }
 
@@ -44,7 +44,7 @@ impl Default for FakeProxy {
 }
 
 impl FakeProxy {
-    /// The process begins anew; what is around it is as it was.
+    /// Simulates a process restart. Injected faults remain in effect.
     #[cfg(any(test, fuzzing))]
     pub(crate) fn restart(&mut self) {
         *self =
@@ -61,7 +61,8 @@ impl FakeProxy {
         serving.map(|((_, generation), _)| *generation).max()
     }
 
-    /// Does what the agent does. What served must go on serving, unless it is asked to go away.
+    /// Reconciles with the assignments as the agent does. Panics if an app stops serving although it should still take
+    /// traffic here.
     pub(crate) fn reconcile(&mut self, fleet: &Fleet, id: NodeId, pins: u64) {
         let assigned = fleet.assignments.get(&id).cloned().unwrap_or_default();
         let serving = self.running.iter().filter(|(_, state)| state.0 == Phase::Serving);
@@ -84,10 +85,7 @@ impl FakeProxy {
         self.pins.values_mut().for_each(|pins| *pins = pins.saturating_sub(1));
         for name in served {
             if fleet.newest_serving_generation(id, &name).is_some() {
-                assert!(
-                    self.serving_generation(&name).is_some(),
-                    "node {id} served {name} and does not any more"
-                );
+                assert!(self.serving_generation(&name).is_some(), "node {id} stopped serving {name}");
             }
         }
     }
@@ -119,7 +117,7 @@ impl FakeProxy {
         }
     }
 
-    /// What served stays warm.
+    /// Moves the serving generations of an app back to `Prepared`.
     fn stop_serving(&mut self, app: &AppName) {
         for (other, state) in &mut self.running {
             if other.0 == *app && state.0 == Phase::Serving {
@@ -128,8 +126,8 @@ impl FakeProxy {
         }
     }
 
-    /// What clients made of it since the last time: a generation whose number is divisible by four
-    /// answers a third of all requests with 5xx.
+    /// Simulates `requests` client requests. A generation whose number is divisible by four responds to a third of its
+    /// requests with 5xx.
     pub(crate) fn serve_clients(&mut self, requests: u64) {
         for (key, (_, percent)) in &self.running {
             let count = requests * u64::from(*percent) / 100;
@@ -161,7 +159,7 @@ impl FakeProxy {
     }
 }
 
-/// What a node says of one generation that it knows.
+/// Builds a node's report for one generation, with defaults for everything but its readiness.
 pub(crate) fn report(fleet: &Fleet, key: &GenerationKey, readiness: Readiness) -> GenerationReport {
     GenerationReport {
         readiness,

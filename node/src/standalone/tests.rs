@@ -25,14 +25,14 @@ fn greeter(path: &Path, greeting: &'static str) -> JoinSet<()> {
     task.spawn(async move {
         loop {
             let (mut stream, _) = listener.accept().await.unwrap();
-            // Health checks go away without reading.
+            // Health checks disconnect without reading.
             let _closed = stream.write_all(greeting.as_bytes()).await;
         }
     });
     task
 }
 
-/// A server that answers each request with its name.
+/// A server that responds to each request with its name.
 async fn web(name: &'static str) -> (String, JoinSet<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -57,12 +57,12 @@ async fn web(name: &'static str) -> (String, JoinSet<()>) {
     (address, tasks)
 }
 
-/// Requests a host on a new connection. Returns the status and the one byte that our servers answer.
+/// Sends a request for `host` on a new connection. Returns the status and the one-byte body of the test servers.
 async fn http_get(port: u16, host: &str) -> (String, String) {
     request_after("", port, host).await
 }
 
-/// The same on a connection that begins with `preamble`.
+/// Like `http_get`, but sends `preamble` before the request.
 async fn request_after(preamble: &str, port: u16, host: &str) -> (String, String) {
     let exchange = async {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
@@ -72,7 +72,7 @@ async fn request_after(preamble: &str, port: u16, host: &str) -> (String, String
         stream.read_to_string(&mut response).await.unwrap();
         (response[9..12].to_owned(), response[response.len() - 1..].to_owned())
     };
-    tokio::time::timeout(Duration::from_secs(20), exchange).await.expect("an answer in time")
+    tokio::time::timeout(Duration::from_secs(20), exchange).await.expect("a response in time")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -110,14 +110,14 @@ async fn a_host_moves_from_one_app_to_another_in_one_step() {
             proxy.apply(apps(spec)).await.unwrap();
             assert_eq!(http_get(port, "x.test").await, ("200".into(), want.into()), "in round {round}");
         }
-        // Apps that are removed give what they have to one that comes.
+        // Removed apps hand their hosts over to a new app.
         let applied = proxy.apply(apps(&alone)).await.unwrap();
         assert_eq!((applied.changed.len(), applied.removed.len()), (1, 2));
         proxy.apply(apps(&before)).await.unwrap();
     }
     stop.send_replace(true);
     assert!(clients.join_all().await.iter().sum::<u32>() > 30);
-    // An exchange takes two steps, and is refused without a change.
+    // Swapping hosts takes two steps, so this is rejected and changes nothing.
     let exchange = app("a", "\"b.test\", \"x.test\"", &a) + &app("b", "\"a.test\"", &b);
     let error = proxy.apply(apps(&exchange)).await.unwrap_err().to_string();
     assert!(error.contains("belongs to app"), "{error}");
@@ -150,7 +150,7 @@ async fn the_apps_of_a_port_change_its_settings_in_one_reload() {
     assert!(error.starts_with("app `c`") && error.contains("belongs to app `a`"), "{error}");
     assert_eq!(http_get(port, "a.test").await.0, "200");
 
-    // The apps that are removed come first by name, and have the old settings.
+    // The removed apps sort first by name, and have the old settings.
     for (names, settings, preamble) in
         [(&["a", "b", "c"][..], proxied, HEADER), (&["b", "c"], plain, ""), (&["d"], proxied, HEADER)]
     {
@@ -187,7 +187,7 @@ async fn an_app_can_switch_from_one_unix_socket_target_to_another() {
         let greeted = async {
             loop {
                 let mut received = String::new();
-                // Until the first check is back there is no target, and the session is reset.
+                // Until the first health check completes there is no target, and the connection is reset.
                 if let Ok(mut client) = TcpStream::connect(("127.0.0.1", port)).await
                     && client.read_to_string(&mut received).await.is_ok()
                     && !received.is_empty()

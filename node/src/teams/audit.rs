@@ -1,4 +1,4 @@
-//! Checks what teams already own against today's grants and today's neighbours. Both change after an apply.
+//! Checks what teams already own against the current grants and the other apps. Both can change after an apply.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use flotilla_spec::AppSpec;
 
 use super::{Denial, check_grants, conflicts::Conflicts, keys::check_host_grants};
 
-/// Returns the apps and certificates that their teams could not create today, each with the reason.
+/// Returns the apps and certificates that their teams would not be allowed to create now, each with the reason.
 pub(crate) fn violations(fleet: &Fleet) -> BTreeMap<Object, Denial> {
     let mut by_team = BTreeMap::<_, Vec<_>>::new();
     for (object, team) in fleet.teams.objects() {

@@ -1,7 +1,7 @@
-//! Keeps a team, or a deployer who is limited with `--app`, from taking or using what belongs to others.
+//! Prevents a team, or a deployer who is limited with `--app`, from taking or using what belongs to others.
 //!
-//! A resource that the caller's apps already use in the same way stays allowed: somebody with more rights has put it there,
-//! or it was there first.
+//! A resource that the caller's apps already use in the same way stays allowed: either a more privileged user
+//! configured it, or the caller's app used it first.
 
 use std::collections::BTreeSet;
 
@@ -17,14 +17,14 @@ use crate::certificates;
 
 const ADMIN_HINT: &str = "use one of your own, or have an admin apply the app once";
 
-/// What a group of apps uses, beside what all other apps use.
+/// The resources that a group of apps uses, and those that all other apps use.
 pub(super) struct Conflicts<'a> {
     fleet: &'a Fleet,
     /// The team that the apps belong to; `None` for those of a limited deployer.
     team: Option<(&'a str, &'a Team)>,
     own: UsedResources<'a>,
     others: UsedResources<'a>,
-    /// The imports that other teams own, by name.
+    /// The imported certificates that other teams own, by name.
     foreign_certificates: Vec<(&'a str, CertificateInfo)>,
 }
 
@@ -33,7 +33,7 @@ struct UsedResources<'a> {
     apps: BTreeSet<&'a AppName>,
     resources: BTreeSet<Resource<'a>>,
     hosts: BTreeSet<String>,
-    /// Those of `hosts` that are wildcards.
+    /// The wildcards among `hosts`.
     wildcards: BTreeSet<String>,
     terminates_tls_for_hosts: bool,
 }
@@ -56,7 +56,7 @@ impl<'a> Conflicts<'a> {
                 false => fleet.specs_in_use(app).for_each(|spec| others.add(spec)),
             }
         }
-        // An app that takes all hosts of a port may name its own only in routes. Routes need no grant, so they bind no team.
+        // A catch-all app on a port may name its hosts only in routes. Routes need no grant, so they do not restrict teams.
         let unowned = fleet
             .apps
             .values()
@@ -96,7 +96,7 @@ impl<'a> Conflicts<'a> {
         Self::new(fleet, Some(team), &[], |spec| fleet.teams.team_of_app(&spec.name) == Some(team))
     }
 
-    /// Judges everything as if the group used it for the first time.
+    /// Checks every resource as if the group used it for the first time.
     pub(super) fn ignoring_existing_use(self) -> Self {
         Self { own: UsedResources::default(), ..self }
     }
@@ -110,7 +110,7 @@ impl<'a> Conflicts<'a> {
             .map(|app| &*app.spec);
         let mut references = flotilla_spec::resources(spec);
         if self.team.is_none() {
-            // On a port that it has to itself, an app can answer for any host. A route shows that it means to.
+            // On a port of its own, an app can respond for any host. A route for a host shows that it intends to.
             let existing: BTreeSet<_> = current.into_iter().flat_map(routed_hosts).collect();
             let added = routed_hosts(spec).filter(|host| !existing.contains(host));
             references.extend(
@@ -124,7 +124,7 @@ impl<'a> Conflicts<'a> {
                 .any(|existing| existing.resource == *resource)
         };
         for Reference { field, resource } in references {
-            // An identity is not handed on within the group: it would outlive its app, whose name others may take.
+            // An app's identity is not shared within the group: it would outlive the app, whose name others may then take.
             let is_already_used =
                 self.own.resources.contains(&resource) && (!is_identity(&resource) || is_current(&resource));
             if !is_already_used && let Err((reason, help)) = self.check(spec, &resource) {
@@ -148,7 +148,7 @@ impl<'a> Conflicts<'a> {
             (Resource::Certificate(name, _), Some(_)) => self.check_managed_certificate(name),
             (Resource::Certificate(name, usage), None) => self.check_certificate(spec, name, *usage),
             (Resource::AnyCertificate, None) if self.others.terminates_tls_for_hosts => {
-                reject("other apps have certificates", "name the app's `hosts`")
+                reject("other apps have certificates", "set the app's `hosts`")
             }
             // Without a certificate for its hosts, the app would fall back to that of another app.
             (Resource::CertificateOfHosts(hosts), None)
@@ -211,13 +211,13 @@ impl<'a> Conflicts<'a> {
         };
 
         if self.others.hosts.contains(host) {
-            return reject("another app serves it", "take it out of that app first");
+            return reject("another app serves it", "remove it from that app first");
         }
         if !is_explicit && let Some(other) = self.others.overlapping(host).find(|other| !beats(other)) {
             return Err((format!("another app serves {other}"), help()));
         }
         for (name, team) in self.other_teams().filter(|_| !is_explicit) {
-            // Teams with the same grant share it, and the first app gets a host.
+            // Teams with the same grant share it; the first app to use a host gets it.
             let is_shared = |other: &str| self.team.is_some() && claims.contains(&other);
             let overlaps = |other: &&str| covers(other, host) || covers(host, other);
             if let Some(other) =
@@ -229,7 +229,8 @@ impl<'a> Conflicts<'a> {
         Ok(())
     }
 
-    /// Nodes prefer an import for a host, so whoever owns one has the key of that host.
+    /// Rejects a host that another team's imported certificate covers. Nodes prefer imported certificates, so that team
+    /// would have the private key for the host.
     fn check_certificate_owner(&self, spec: &AppSpec, host: &str) -> Result<(), ConflictError> {
         let terminates_tls = spec.listen.iter().any(|listen| listen.tls.is_some());
         let mut foreign =
@@ -249,7 +250,8 @@ impl<'a> Conflicts<'a> {
         self.team.is_some_and(|(_, team)| team.grants.contains(&grant))
     }
 
-    /// An app without hosts gets the requests for all hosts that are not served on a node, so the port must not be shared.
+    /// Rejects an app without hosts on a shared port: it would receive the requests for all hosts that a node does not
+    /// serve.
     fn check_default_host(&self, port: u16) -> Result<(), ConflictError> {
         let is_granted_to_others = self.other_teams().any(|(_, team)| has_port(team, port));
         let is_shared = match self.team {
@@ -258,13 +260,13 @@ impl<'a> Conflicts<'a> {
             None => is_granted_to_others,
         };
         if is_shared {
-            reject("the port is shared with others", "name the app's `hosts`, or use another port")
+            reject("the port is shared with others", "set the app's `hosts`, or use another port")
         } else {
             Ok(())
         }
     }
 
-    /// A team may name a certificate that the fleet has issued if it could have had it issued, or by a grant.
+    /// A team may use a managed certificate if it has a grant for it, or would be allowed to request it for that host.
     fn check_managed_certificate(&self, name: &str) -> Result<(), ConflictError> {
         let is_managed = self
             .fleet
@@ -279,7 +281,7 @@ impl<'a> Conflicts<'a> {
         }
     }
 
-    /// A limited deployer may serve its own hosts with a shared certificate, and do nothing else with one.
+    /// A limited deployer may use a shared certificate only to serve its own hosts.
     fn check_certificate(&self, spec: &AppSpec, name: &str, usage: Usage) -> Result<(), ConflictError> {
         self.check_unowned(&Object::Certificate(name.to_owned()))?;
         let info =
@@ -315,7 +317,7 @@ impl<'a> Conflicts<'a> {
         self.others.has_secret(name)
     }
 
-    /// A host of another app that a certificate for `host` could be served for.
+    /// Finds a host of another app that a certificate for `host` would cover.
     pub(super) fn other_host_covered_by<'s>(&'s self, host: &'s str) -> Option<&'s str> {
         self.others.overlapping(host).find(|other| covers(host, other))
     }
@@ -326,7 +328,7 @@ impl<'a> Conflicts<'a> {
     }
 }
 
-/// Why a resource is refused, and what to do.
+/// The reason why a resource is rejected, and a hint on what to do.
 pub(super) type ConflictError = (String, String);
 
 fn routed_hosts(spec: &AppSpec) -> impl Iterator<Item = String> {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use flotilla_raft_store::Grant;
 use flotilla_spec::{Reference, Resource};
 
-/// Most missing grants that one message names.
+/// Maximum number of missing grants listed in one message.
 const LISTED_MAX: usize = 20;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,18 +19,18 @@ pub(crate) struct Denial {
 /// A resource that a team may not use.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct MissingGrant {
-    /// The resource, with the field that names it.
+    /// The resource, with the spec field that refers to it.
     pub(super) resource: String,
     /// The grant that allows it; `None` if the spec has to change.
     pub(super) grant: Option<Grant>,
-    /// What can be done in the spec or by the team instead.
+    /// What the team can do instead, for example in the spec.
     pub(super) hint: Option<String>,
 }
 
 impl MissingGrant {
     pub(super) fn new(Reference { field, resource }: &Reference<'_>, grant: Option<Grant>) -> Self {
         let hint = match resource {
-            Resource::AnyCertificate => Some("name the app's `hosts`".to_owned()),
+            Resource::AnyCertificate => Some("set the app's `hosts`".to_owned()),
             Resource::CertificateOfHosts(_) => Some(
                 "no certificate of the fleet covers the app's hosts: import one, set `tls.acme` or `tls.internal`, or name \
                  one in `tls.certificate`"

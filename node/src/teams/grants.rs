@@ -58,7 +58,7 @@ impl<'a> Grants<'a> {
             }
             Resource::Host(host) => require(self.has_host(host), Grant::Host(host.clone())),
             Resource::AnyCertificate => require(self.has_host(ANY_HOST), Grant::Host(ANY_HOST.to_owned())),
-            // Without one, clients would get a certificate of somebody else.
+            // Without a matching certificate, clients would be served another app's certificate.
             Resource::CertificateOfHosts(hosts)
                 if self.has_host(ANY_HOST) || has_certificate_for(self.fleet, hosts) =>
             {
@@ -90,14 +90,15 @@ impl<'a> Grants<'a> {
             ),
             Resource::Address(host) => self.check_address(reference, host),
             Resource::Nodes(required) => self.check_nodes(required),
-            // Whether the port is the team's alone depends on others: see `conflicts`.
+            // Whether the port is exclusive to the team depends on other apps: see `conflicts`.
             Resource::DefaultHost(_) => Ok(()),
             // A digest is known only to those who have the module. Its memory counts towards the quota.
             Resource::Module(_) => Ok(()),
         }
     }
 
-    /// Checks an address now. For a name, each node checks the addresses whenever it resolves them.
+    /// Checks a target address against the granted networks. For a host name, each node checks the addresses whenever
+    /// it resolves the name.
     fn check_address(&self, reference: &Reference<'_>, host: &str) -> Result<(), MissingGrant> {
         let addresses = match host.parse::<IpAddr>() {
             Ok(ip) => vec![ip],
@@ -149,12 +150,14 @@ impl<'a> Grants<'a> {
         })
     }
 
-    /// An app's own name needs no grant. `conflicts` checks whose app it is.
+    /// Whether a host is granted. An app's identity (`APP.app.internal`) needs no grant; `conflicts` checks whose app
+    /// it is.
     fn has_host(&self, host: &str) -> bool {
         identified_app(host).is_some() || granted_hosts(self.team).any(|pattern| covers(pattern, host))
     }
 
-    /// Whether the team owns a secret or certificate, or has a grant for it. That of another team needs its exact name.
+    /// Whether the team owns a secret or certificate, or has a grant for it. If another team owns it, the grant must
+    /// have its exact name.
     fn may_use(&self, object: fn(String) -> Object, kind: GrantKind, name: &str) -> bool {
         match self.fleet.teams.team_of(&object(name.to_owned())) {
             Some(owner) => owner == self.name || self.patterns(kind).any(|pattern| pattern == name),

@@ -53,8 +53,8 @@ impl Scope {
         }
     }
 
-    /// Apps choose certificates by host and by name, so an import must match nothing that others serve. `hosts` are those of
-    /// the new certificate.
+    /// Checks a certificate import. Apps select certificates by host and by name, so it must not match anything that
+    /// others serve. `hosts` are the hosts of the new certificate.
     pub(crate) fn check_import(&self, fleet: &Fleet, name: &str, hosts: &[String]) -> Result<(), Denial> {
         let Some(team) = self.team_for_keys()? else { return Ok(()) };
         let (object, conflicts) = (Object::Certificate(name.to_owned()), Conflicts::of_team(fleet, team));
@@ -66,13 +66,14 @@ impl Scope {
                 NAME_TAKEN_HINT,
             ));
         }
-        // The fleet stores the certificates that it issues under their hosts, so such a name counts as a host.
+        // Managed certificates are stored under their host names, so a name of that form counts as a host.
         let as_host =
             (!is_own && (name.contains('.') || fleet.certificates.contains_key(name))).then_some(name);
         let hosts = || hosts.iter().map(String::as_str).chain(as_host);
         check_host_grants(fleet, team, &object, hosts())?;
 
-        // A renewal may cover what it covered before: an operator may have put an app below the team's wildcard.
+        // A renewal may cover the same hosts as before, even if an operator has since added an app under the team's
+        // wildcard.
         let known = existing.and_then(|known| CertificateInfo::of(&known.chain)).unwrap_or_default().hosts;
         hosts().filter(|host| !known.iter().any(|known| known == host)).try_for_each(|host| {
             let checked = match conflicts.other_host_covered_by(host) {
@@ -82,12 +83,13 @@ impl Scope {
                 None => conflicts.check_host(host),
             };
             checked.map_err(|(reason, help)| {
-                Denial::conflict(format!("{object} cannot be for {host}: {reason}"), &help)
+                Denial::conflict(format!("{object} must not cover {host}: {reason}"), &help)
             })
         })
     }
 
-    /// An app that names a removed certificate gets the file of that name on its node, so a team cannot force a removal.
+    /// Checks a certificate removal. A team cannot force one, because an app that still refers to the certificate would
+    /// fall back to the file of that name on its node.
     pub(crate) fn check_remove_certificate(
         &self,
         fleet: &Fleet,

@@ -4,10 +4,10 @@ use std::path::{Component, Path};
 
 use flotilla_spec::ANY_HOST;
 
-/// The domain of the names with which apps identify themselves to their targets.
+/// The domain of the names in the client certificates that apps present to their targets.
 const IDENTITY_DOMAIN: &str = ".app.internal";
 
-/// Whether `name` matches a pattern in which `*` stands for any text.
+/// Whether `name` matches a glob pattern in which `*` matches any text.
 pub(super) fn matches(pattern: &str, name: &str) -> bool {
     let Some((pattern, end)) = pattern.rsplit_once('*') else { return pattern == name };
     let mut parts = pattern.split('*');
@@ -15,13 +15,13 @@ pub(super) fn matches(pattern: &str, name: &str) -> bool {
     middle.is_some_and(|middle| parts.try_fold(middle, |rest, part| Some(rest.split_once(part)?.1)).is_some())
 }
 
-/// Like [`matches()`], but `..` cannot lead out of a directory that a pattern names.
+/// Like [`matches()`], but `..` cannot escape from the directory in the pattern.
 pub(super) fn matches_path(pattern: &str, path: &str) -> bool {
     pattern == path
         || matches(pattern, path) && Path::new(path).components().all(|part| part != Component::ParentDir)
 }
 
-/// Whether every host that `host` stands for is one that `pattern` stands for. Both may be wildcards.
+/// Whether `pattern` matches every host that `host` matches. Both may be wildcards.
 pub(super) fn covers(pattern: &str, host: &str) -> bool {
     let host = host.trim_matches(['[', ']']);
     match (pattern.strip_prefix('*'), pattern.strip_suffix('*')) {
@@ -32,12 +32,12 @@ pub(super) fn covers(pattern: &str, host: &str) -> bool {
     }
 }
 
-/// Whether `pattern` stands for only some of the hosts that `other` stands for.
+/// Whether `pattern` matches a strict subset of the hosts that `other` matches.
 pub(super) fn is_narrower(pattern: &str, other: &str) -> bool {
     covers(other, pattern) && !covers(pattern, other)
 }
 
-/// The app that a host name identifies. It is `*` or has dots if the name is that of no app.
+/// The app name in an identity `APP.app.internal`. The result may be `*` or contain dots, and is then not a valid app name.
 pub(super) fn identified_app(host: &str) -> Option<&str> {
     host.strip_suffix(IDENTITY_DOMAIN)
 }

@@ -8,17 +8,17 @@ use flotilla_spec::{AppName, AppSpec};
 use super::{Denial, check_grants, conflicts::Conflicts, pattern::matches};
 use crate::security::{Caller, Principal};
 
-/// The limits of a caller. The default has none.
+/// The restrictions on what a caller may change. The default is unrestricted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Scope {
     pub(super) user: String,
     pub(super) team: Option<String>,
-    /// Names with `*`, or labels as `key=value`; empty = all apps.
+    /// The apps that the caller may change: name patterns with `*`, or labels as `key=value`. Empty means all apps.
     pub(super) apps: Vec<String>,
 }
 
 impl Scope {
-    /// Fails for a deployer who was removed after the request had been authenticated.
+    /// Looks up the caller's scope. Fails for a deployer who was removed after the request was authenticated.
     pub(crate) fn of(fleet: &Fleet, principal: Option<&Principal>) -> Result<Self, Denial> {
         let Some(Caller::User { name, role, team }) = principal.map(|principal| &principal.caller) else {
             return Ok(Self::default());
@@ -45,7 +45,7 @@ impl Scope {
         self.team.as_deref()
     }
 
-    /// Checks that the caller may change an app. `spec` is what the app is to become, if that changes.
+    /// Checks that the caller may change an app. `spec` is the new spec, if the change has one.
     pub(crate) fn check_app(
         &self,
         fleet: &Fleet,
@@ -71,21 +71,20 @@ impl Scope {
             }
             (Some(_) | None, _) => {}
         }
-        // A label must neither take an app over nor give it away.
+        // Both the old and the new spec must match, so that changing a label can neither take an app over nor give it away.
         if apps.is_empty() || before.into_iter().chain(spec).all(|spec| matches_any(spec, apps)) {
             return Ok(());
         }
-        let message = format!(
-            "{user} may change {}, and not {app}; an admin of the cluster can change that",
-            apps.join(", ")
-        );
+        let message =
+            format!("{user} may change {}, but not {app}; a cluster admin can change that", apps.join(", "));
         Err(Denial::not_owner(
             message,
-            "`flotilla cluster user add NAME --role deployer --app APP` says which apps",
+            "`flotilla cluster user add NAME --role deployer --app APP` sets the allowed apps",
         ))
     }
 
-    /// Checks that the caller may apply these specs together. An app of a team is held to its grants whoever applies it.
+    /// Checks that the caller may apply these specs together. A team's grants apply to its apps regardless of who
+    /// applies them.
     pub(crate) fn check_specs(&self, fleet: &Fleet, specs: &[&AppSpec]) -> Result<(), Denial> {
         specs.iter().try_for_each(|spec| self.check_app(fleet, &spec.name, Some(spec)))?;
         let team_of = |spec: &AppSpec| match fleet.apps.contains_key(&spec.name) {

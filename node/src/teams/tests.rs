@@ -10,11 +10,11 @@ use serde_json::{Value, json};
 use super::{grants::missing_grants, *};
 use crate::rollout::plan::testing::{TestLog, app, member};
 
-/// A closed fleet with the teams `shop` and `bank`. Each has one resource of every kind, named after it. Resources named
-/// `nobody` have neither an owner nor a grant.
+/// A secured cluster with the teams `shop` and `bank`. Each has one resource of every kind, named after the team.
+/// Resources named `nobody` have neither an owner nor a grant.
 pub(crate) struct TestFleet(pub(crate) TestLog);
 
-/// A way to refer to a resource: the fields of a spec, for the resource of this team.
+/// One way to refer to a resource: a label, and a function that builds the spec fields for the resource of a given team.
 type ResourceUse = (&'static str, fn(&str) -> Value);
 
 fn net(owner: &str) -> usize {
@@ -73,7 +73,7 @@ fn merged(mut base: Value, fields: Value) -> Value {
     base
 }
 
-/// A spec that needs no more than the team `shop` has, with these fields replaced.
+/// A spec that stays within the grants of team `shop`, with the given fields replaced.
 pub(crate) fn spec(name: &str, fields: Value) -> AppSpec {
     let base = json!({ "name": name, "listen": ["http:0"], "targets": ["10.1.0.1:80"], "placement": { "require": { "pool": "shop" } } });
     let json = merged(base, fields).to_string();
@@ -156,7 +156,8 @@ impl TestFleet {
         self.update(name, grants.split(' ').map(parse).collect(), BTreeMap::new());
     }
 
-    /// Applies a change as a replica does, through the bytes of the log, and checks that a snapshot has all of it.
+    /// Applies a change after a round trip through the log encoding, as a replica does, and checks that the teams
+    /// survive a snapshot round trip.
     pub(crate) fn write(&mut self, team: Option<&str>, change: Change) -> ApplyResult {
         let change = change.in_team(team, self.0.fleet.index);
         let batch = flotilla_raft_store::Batch(vec![flotilla_raft_store::Command {
@@ -177,7 +178,7 @@ impl TestFleet {
         self.write(team, apply(spec)).unwrap();
     }
 
-    /// `expected` is a part of the denial; empty if the spec is allowed.
+    /// Checks a spec. `expected` is a substring of the denial, or empty if the spec must be allowed.
     #[track_caller]
     fn check(&self, scope: &Scope, fields: Value, expected: &str) {
         let spec = spec("shop-new", fields);
@@ -188,7 +189,7 @@ impl TestFleet {
 #[track_caller]
 fn check(result: Result<(), Denial>, expected: &str) {
     match result {
-        Ok(()) => assert_eq!(expected, "", "it is allowed"),
+        Ok(()) => assert_eq!(expected, "", "the change was allowed"),
         Err(Denial { message, help, .. }) => {
             assert!(
                 !expected.is_empty() && format!("{message}; {help}").contains(expected),
@@ -266,7 +267,7 @@ fn the_narrowest_claim_to_a_host_wins() {
     fixture.check(&team("shop"), http_listener(8001, &["pay.shop.test"]), "another app serves it");
     fixture.check(&team("shop"), http_listener(80, &[]), "the port is shared");
     fixture.check(&team("shop"), http_listener(8001, &[]), "");
-    fixture.check(&team("shop"), json!({ "listen": ["https:8001"] }), "name the app's `hosts`");
+    fixture.check(&team("shop"), json!({ "listen": ["https:8001"] }), "set the app's `hosts`");
     fixture.grant("wide", "host=a.other.test");
     fixture.check(&team("wide"), http_listener(80, &["a.other.test"]), "");
 }
@@ -338,7 +339,7 @@ fn a_limited_deployer_may_use_local_resources_but_not_those_of_other_apps() {
     fixture.check(&ann, identity, "in use by others");
     fixture.check(&ann, passwords("secret:users"), "in use by others");
 
-    // What an admin has given one of her apps stays hers, for the same use only.
+    // A resource that an admin has configured for one of the deployer's apps stays allowed, but only for the same use.
     fixture.deploy(None, spec("shop-old", passwords("secret:users")));
     fixture.check(&ann, passwords("secret:users"), "");
     fixture.check(

@@ -30,15 +30,15 @@ impl Visibility {
         self.shows_entry(fleet, app, u64::MAX)
     }
 
-    /// Whether an event or an access log record of an app is shown. `index` is the log index of the event, or the generation
-    /// of the record: a deleted app of the same name may have been another team's.
+    /// Whether an event or access log record of an app is visible. `index` is the log index of the event, or the
+    /// generation of the record: a deleted app of the same name may have belonged to another team.
     pub(crate) fn shows_entry(&self, fleet: &Fleet, app: &str, index: u64) -> bool {
         let Some(team) = self.team() else { return true };
         let owner = AppName::parse(app).ok().and_then(|app| fleet.teams.owner(&Object::App(app)));
         owner.is_some_and(|Owner { team: owner, since }| owner == team && *since <= index)
     }
 
-    /// Marks the source of a sync event with the caller's team: such an event is about no app.
+    /// Prefixes the source of a sync event with the caller's team, because such an event belongs to no app.
     pub(crate) fn event_source(&self, source: String) -> String {
         self.team().map(|team| format!("team {team}/{source}")).unwrap_or(source)
     }
@@ -78,7 +78,7 @@ impl Visibility {
     pub(crate) fn filter_status(&self, fleet: &Fleet, status: &mut v1::ClusterStatusReply) {
         self.filter_nodes(fleet, &mut status.nodes);
         if self.team().is_some() {
-            // The team sees the troubles of its apps in the list of apps.
+            // A team sees the problems of its own apps in the app list.
             status.troubles.clear();
         }
     }

@@ -1,4 +1,4 @@
-//! Commands as protobuf.
+//! Protobuf encoding of commands.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ mod balancer;
 mod member;
 mod module;
 mod transition;
-#[allow(clippy::enum_variant_names, reason = "the names of prost's oneofs follow the commands")]
+#[allow(clippy::enum_variant_names, reason = "oneof variants are named after the commands")]
 pub(super) mod wire;
 
 pub(super) use balancer::{read_balancer, write_balancer};
@@ -57,7 +57,7 @@ impl TryFrom<wire::Command> for Command {
     type Error = DecodeError;
     fn try_from(command: wire::Command) -> Result<Self, DecodeError> {
         let request = command.request.map(|id| RequestId { client: id.client, sequence: id.sequence });
-        let change = required(command.change, "a command")?.try_into()?;
+        let change = required(command.change, "unknown command")?.try_into()?;
         Ok(Self { request, time: Timestamp(command.time), change })
     }
 }
@@ -176,20 +176,20 @@ impl TryFrom<wire::Change> for Change {
             wire::Change::InitCluster(init) => Self::InitCluster {
                 id: ClusterId(init.id),
                 name: init.name,
-                member: required(init.member, "a member")?.try_into()?,
+                member: required(init.member, "missing member")?.try_into()?,
             },
             wire::Change::FoundCluster(wire::FoundCluster { cluster, trust }) => {
-                let cluster = required(cluster, "a cluster")?;
+                let cluster = required(cluster, "missing cluster")?;
                 Self::FoundCluster {
                     id: ClusterId(cluster.id),
                     name: cluster.name,
-                    member: required(cluster.member, "a member")?.try_into()?,
+                    member: required(cluster.member, "missing member")?.try_into()?,
                     trust: read_json(&trust)?,
                 }
             }
             wire::Change::AddMember(member) => Self::AddMember { member: member.try_into()? },
             wire::Change::AdmitMember(admit) => Self::AdmitMember {
-                member: required(admit.member, "a member")?.try_into()?,
+                member: required(admit.member, "missing member")?.try_into()?,
                 key: read_json(&admit.key)?,
                 invitation: admit.invitation,
             },
@@ -202,16 +202,16 @@ impl TryFrom<wire::Change> for Change {
             wire::Change::InTeam(wrapper) => Self::InTeam {
                 team: wrapper.team,
                 authorized_at: wrapper.authorized_at,
-                change: Box::new(required(wrapper.change, "a command of a team")?.try_into()?),
+                change: Box::new(required(wrapper.change, "unknown team command")?.try_into()?),
             },
-            wire::Change::By(by) => match required(by.change, "a command")? {
-                // One is enough, and a log must not make its reader go deeper and deeper.
-                wire::Change::By(_) => return Err(corrupt("a change of somebody's change")),
+            wire::Change::By(by) => match required(by.change, "unknown command")? {
+                // One wrapper is enough, and a log entry must not cause unbounded recursion in the decoder.
+                wire::Change::By(_) => return Err(corrupt("nested audit wrapper in a command")),
                 change => Self::By { who: by.who, change: Box::new(change.try_into()?) },
             },
             wire::Change::UpdateMember(update) => Self::UpdateMember {
                 node: NodeId(update.node),
-                member: required(update.member, "a member")?.try_into()?,
+                member: required(update.member, "missing member")?.try_into()?,
             },
             wire::Change::SetAvailability(set) => Self::SetAvailability {
                 node: NodeId(set.node),
@@ -258,15 +258,15 @@ impl TryFrom<wire::Change> for Change {
             wire::Change::SetTarget(set) => Self::SetTarget {
                 app: read_app_name(&set.app)?,
                 target: set.target,
-                order: read_target_override(required(set.order, "what to do with a target")?),
+                order: read_target_override(required(set.order, "unknown target override")?),
             },
             wire::Change::SetServingTarget(set) => Self::SetServingTarget {
                 app: read_app_name(&set.app)?,
                 target: set.target,
-                order: read_target_override(required(set.order, "what to do with a target")?),
+                order: read_target_override(required(set.order, "unknown target override")?),
             },
             wire::Change::PutBalancer(put) => {
-                let (name, balancer) = read_balancer(required(put.balancer, "a balancer")?)?;
+                let (name, balancer) = read_balancer(required(put.balancer, "missing balancer")?)?;
                 Self::PutBalancer { name, balancer, replace: put.replace }
             }
             wire::Change::RemoveBalancer(name) => Self::RemoveBalancer { name },
@@ -308,10 +308,10 @@ impl From<&RestoreApp> for wire::RestoreApp {
 impl TryFrom<wire::RestoreApp> for RestoreApp {
     type Error = DecodeError;
     fn try_from(app: wire::RestoreApp) -> Result<Self, DecodeError> {
-        let without_spec = |_| Err(corrupt("a version of the past without its spec"));
+        let without_spec = |_| Err(corrupt("restored history entry has no spec"));
         let past = app.past.into_iter().map(|entry| fleet::read_history(entry, without_spec));
         Ok(Self {
-            apply: required(app.apply, "an app")?.try_into()?,
+            apply: required(app.apply, "missing app")?.try_into()?,
             version: app.version,
             past: past.collect::<Result<_, _>>()?,
         })
@@ -336,7 +336,7 @@ fn read_target_override(value: wire::TargetOrder) -> TargetOverride {
     }
 }
 
-/// Encodes a number of replicas. No app has 0 replicas, so 0 can say "all".
+/// Encodes a replica count. No app has 0 replicas, so 0 means "all nodes".
 pub(super) fn write_replicas(replicas: Replicas) -> u32 {
     match replicas {
         Replicas::All => 0,

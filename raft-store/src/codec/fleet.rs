@@ -1,8 +1,7 @@
-//! A whole fleet as protobuf, for snapshots and digests.
+//! Protobuf encoding of the whole replicated state, for snapshots and digests.
 //!
-//! Everything about an app is inside its record, so names are written once. What follows from the rest is not written
-//! at all: the port table is every port of every assignment, and the spec of a history entry is that of its
-//! generation.
+//! All data of an app is nested in its record, so its name is written once. Derived data is omitted: the port table is
+//! rebuilt from the assignments, and a history entry takes its spec from its generation.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -45,7 +44,7 @@ pub(super) mod wire {
         pub(crate) port_reservations: Vec<restore::Reservation>,
         #[prost(message, repeated, tag = "62")]
         pub(crate) deferred_balancers: Vec<restore::DeferredBalancer>,
-        /// Keys and users of a closed cluster as JSON; absent in an open one.
+        /// The cluster's keys and users as JSON; absent in a cluster without mTLS.
         #[prost(bytes = "vec", optional, tag = "40")]
         pub(crate) trust: Option<Vec<u8>>,
         #[prost(message, repeated, tag = "41")]
@@ -62,12 +61,12 @@ pub(super) mod wire {
         pub(crate) certificates: Vec<Certificate>,
         #[prost(message, repeated, tag = "180")]
         pub(crate) modules: Vec<Module>,
-        /// The authority that certificates are ordered from as JSON.
+        /// The ACME issuer as JSON.
         #[prost(bytes = "vec", optional, tag = "131")]
         pub(crate) issuer: Option<Vec<u8>>,
         #[prost(message, repeated, tag = "132")]
         pub(crate) orders: Vec<Certificate>,
-        /// The fleet's own authority as JSON.
+        /// The internal CA as JSON.
         #[prost(bytes = "vec", optional, tag = "133")]
         pub(crate) root: Option<Vec<u8>>,
     }
@@ -92,7 +91,7 @@ pub(super) mod wire {
     pub(crate) struct Certificate {
         #[prost(string, tag = "1")]
         pub(crate) name: String,
-        /// The certificate with its sealed key, or what becomes of the next one, as JSON.
+        /// The certificate with its encrypted key, or the state of an ACME order, as JSON.
         #[prost(bytes = "vec", tag = "2")]
         pub(crate) content: Vec<u8>,
     }
@@ -107,7 +106,7 @@ pub(super) mod wire {
         pub(crate) who: String,
         #[prost(string, tag = "4")]
         pub(crate) what: String,
-        /// Why it was refused; empty: it was done.
+        /// Why the change was rejected; empty if it was applied.
         #[prost(string, tag = "5")]
         pub(crate) refusal: String,
     }
@@ -184,7 +183,7 @@ pub(super) mod wire {
 
     #[derive(Clone, Copy, PartialEq, Message)]
     pub(crate) struct Scale {
-        /// Number of replicas; 0 means on all nodes.
+        /// Replica count; 0 means all nodes.
         #[prost(uint32, tag = "1")]
         pub(crate) replicas: u32,
         #[prost(bool, tag = "2")]
@@ -334,7 +333,7 @@ impl From<&Fleet> for wire::Fleet {
                 .map(|absence| wire::Absence { since: absence.since.0, planned: absence.planned }),
             ballot: write_voter_preference(fleet.ballots.get(node).copied().unwrap_or_default()),
         });
-        // One pass over the assignments: asking each node about each generation would take far longer.
+        // Group the assignments in one pass: a lookup per node and generation would be far slower.
         let mut assignments: BTreeMap<_, Vec<wire::Assignment>> = BTreeMap::new();
         for (node, node_assignments) in &fleet.assignments {
             for (key, assignment) in node_assignments {
@@ -424,7 +423,7 @@ impl From<&Fleet> for wire::Fleet {
 impl TryFrom<wire::Fleet> for Fleet {
     type Error = DecodeError;
     fn try_from(wire: wire::Fleet) -> Result<Self, DecodeError> {
-        let cluster = required(wire.cluster, "the cluster")?;
+        let cluster = required(wire.cluster, "missing cluster")?;
         if cluster.schema_version > u32::from(crate::SchemaVersion::NEWEST) {
             return Err(super::newer_version(&format!("schema version {}", cluster.schema_version)));
         }
@@ -445,7 +444,7 @@ impl TryFrom<wire::Fleet> for Fleet {
             ..Self::default()
         };
         for member in wire.members {
-            let decoded = required(member.member, "a member")?.try_into()?;
+            let decoded = required(member.member, "missing member")?.try_into()?;
             fleet.members.insert(NodeId(member.node), Arc::new(decoded));
             let preference = read_voter_preference(member.ballot)?;
             if preference != VoterPreference::Open {
@@ -497,14 +496,14 @@ impl TryFrom<wire::Fleet> for Fleet {
             fleet.audit.push_back(Arc::new(entry));
         }
         for request in wire.requests {
-            let result = required(request.answer, "an answer")?.into_result()?;
+            let result = required(request.answer, "missing command result")?.into_result()?;
             let completed =
                 CompletedRequest { sequence: request.sequence, answer: result, index: request.index };
             fleet.requests.insert(request.client, Arc::new(completed));
         }
         fleet.ports = fleet.held_ports().map_err(|reason| corrupt(&reason))?;
         if fleet.time == Timestamp(0) {
-            // A fleet that was written before fleets had a clock: its events are on the same one.
+            // Snapshots from before `Fleet::time` existed lack it; their event timestamps use the same clock.
             let events = fleet.events.iter().map(|event| event.time).max().unwrap_or_default();
             fleet.time = fleet.latest_timestamp().max(events);
         }
@@ -548,7 +547,7 @@ pub(super) fn write_history(entry: &HistoryEntry) -> wire::HistoryEntry {
     }
 }
 
-/// Decodes an entry of a history. `spec_of` finds the spec of a generation, for entries that do not bring their own.
+/// Decodes a history entry. `spec_of` looks up a generation's spec for entries that do not embed one.
 pub(super) fn read_history(
     entry: wire::HistoryEntry,
     spec_of: impl Fn(u64) -> Result<Arc<AppSpec>, DecodeError>,
@@ -606,14 +605,14 @@ fn read_app(fleet: &mut Fleet, app: wire::App) -> Result<(), DecodeError> {
         if let Some(rollout) = generation.rollout {
             fleet.rollouts.insert(key.clone(), Arc::new(rollout.try_into()?));
         }
-        let digest = generation.digest.try_into().map_err(|_| corrupt("a digest is not 32 bytes"))?;
+        let digest = generation.digest.try_into().map_err(|_| corrupt("spec digest is not 32 bytes long"))?;
         let state = read_generation_state(generation.state)?;
         let spec = Arc::new(read_app_spec(&generation.spec)?);
         fleet.generations.insert(key, Arc::new(Generation { spec, digest, state }));
     }
     let spec_of = |generation: u64| {
         let record = fleet.generations.get(&(name.clone(), GenerationId(generation)));
-        record.map(|record| record.spec.clone()).ok_or_else(|| corrupt("an app without its generation"))
+        record.map(|record| record.spec.clone()).ok_or_else(|| corrupt("app refers to a missing generation"))
     };
     let history = app.history.into_iter().map(|entry| read_history(entry, spec_of));
     let decoded = App {
@@ -691,7 +690,7 @@ impl TryFrom<wire::Rollout> for Rollout {
                 Ok(wire::Promotion::AsSpecified) => Promotion::AsSpecified,
                 Ok(wire::Promotion::Promoted) => Promotion::Promoted,
                 Ok(wire::Promotion::Full) => Promotion::Full,
-                Err(_) => return required(None, "the promotion of a rollout"),
+                Err(_) => return required(None, "unknown rollout promotion"),
             },
         })
     }
@@ -717,7 +716,7 @@ fn read_generation_state(number: i32) -> Result<GenerationState, DecodeError> {
         Ok(Wire::Draining) => Ok(GenerationState::Draining),
         Ok(Wire::Retired) => Ok(GenerationState::Retired),
         Ok(Wire::Failed) => Ok(GenerationState::Failed),
-        Ok(Wire::Unknown) | Err(_) => required(None, "the state of a generation"),
+        Ok(Wire::Unknown) | Err(_) => required(None, "unknown generation state"),
     }
 }
 
@@ -745,6 +744,6 @@ fn read_rollout_state(number: i32) -> Result<RolloutState, DecodeError> {
         Ok(Wire::Completed) => Ok(RolloutState::Completed),
         Ok(Wire::Failed) => Ok(RolloutState::Failed),
         Ok(Wire::Superseded) => Ok(RolloutState::Superseded),
-        Ok(Wire::Unknown) | Err(_) => required(None, "the state of a rollout"),
+        Ok(Wire::Unknown) | Err(_) => required(None, "unknown rollout state"),
     }
 }

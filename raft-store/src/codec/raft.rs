@@ -1,6 +1,6 @@
-//! Raft's own records as protobuf: what the log holds and what peers send each other.
+//! Protobuf encoding of Raft's own records, as stored in the log and sent between peers.
 //!
-//! The rules are those of `codec`: a format byte first, tags never reused.
+//! The rules of `codec` apply: the format byte comes first, and tags are never reused.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,7 +33,7 @@ struct VoteRecord {
     committed: bool,
 }
 
-/// The voters of one half of a joint configuration, or of the only one.
+/// One voter set of a membership configuration. A joint configuration has two.
 #[derive(Clone, PartialEq, Message)]
 struct VotersRecord {
     #[prost(uint64, repeated, tag = "1")]
@@ -127,8 +127,8 @@ pub fn encode_entry(entry: &Entry) -> Vec<u8> {
 
 pub fn decode_entry(bytes: &[u8]) -> Result<Entry, DecodeError> {
     let EntryRecord { log_id, payload } = decode_message(bytes)?;
-    let log_id = log_id.ok_or_else(|| corrupt("a log entry without an id"))?.into();
-    let payload = match required(payload, "the payload of a log entry")? {
+    let log_id = log_id.ok_or_else(|| corrupt("log entry has no log id"))?.into();
+    let payload = match required(payload, "unknown log entry payload")? {
         PayloadRecord::Blank(BlankRecord {}) => EntryPayload::Blank,
         PayloadRecord::Batch(bytes) => EntryPayload::Normal(decode_batch(&bytes)?),
         PayloadRecord::Membership(membership) => EntryPayload::Membership(membership.into()),

@@ -1,4 +1,4 @@
-//! Answers as protobuf. The fleet keeps them for requests that come twice.
+//! Protobuf encoding of command results. The replicated state caches them to deduplicate retried requests.
 
 use super::{DecodeError, corrupt, read_app_name, read_port, required};
 use crate::{AppChanged, ApplyResult, ClusterId, GenerationId, NodeId, Outcome, Rejection, Reply};
@@ -21,7 +21,7 @@ pub(super) mod wire {
         pub(crate) kind: Option<Kind>,
     }
 
-    /// Tags of replies begin at 1, those of rejections at 11.
+    /// Reply tags start at 1, rejection tags at 11.
     #[derive(Clone, PartialEq, Oneof)]
     pub(crate) enum Kind {
         #[prost(message, tag = "1")]
@@ -84,7 +84,7 @@ pub(super) mod wire {
         NoRoomForModule(Fields),
     }
 
-    /// Content of a rejection: an app, a text and two numbers, and rarely more texts.
+    /// Generic payload of a rejection: an app name, a string, two numbers and, rarely, more strings.
     #[derive(Clone, PartialEq, Message)]
     pub(crate) struct Fields {
         #[prost(string, tag = "1")]
@@ -95,7 +95,7 @@ pub(super) mod wire {
         pub(crate) first: u64,
         #[prost(uint64, tag = "4")]
         pub(crate) second: u64,
-        /// Further texts.
+        /// Additional strings, for rejections that need more than `text`.
         #[prost(string, repeated, tag = "5")]
         pub(crate) more: Vec<String>,
     }
@@ -224,10 +224,10 @@ impl From<&ApplyResult> for wire::Answer {
 }
 
 impl wire::Answer {
-    /// Decodes an answer. The outer result says whether it could be read, the inner one is what was answered.
+    /// Converts to an `ApplyResult`. The outer `Result` reports decode errors; the inner one is the command's result.
     pub(super) fn into_result(self) -> Result<ApplyResult, DecodeError> {
         use wire::Kind;
-        let rejection = match required(self.kind, "an answer")? {
+        let rejection = match required(self.kind, "unknown command result")? {
             Kind::Done(_) => return Ok(Ok(Reply::Done)),
             Kind::Member(node) => return Ok(Ok(Reply::Member { node: NodeId(node) })),
             Kind::Apps(changed) => {
@@ -249,7 +249,7 @@ impl wire::Answer {
                 let [owner, why] = fields
                     .more
                     .try_into()
-                    .map_err(|_| corrupt("a refusal to share without owner and reason"))?;
+                    .map_err(|_| corrupt("port sharing rejection lacks owner or reason"))?;
                 Rejection::CannotShare {
                     port: read_port_u64(fields.first)?,
                     node: fields.text,
@@ -331,7 +331,7 @@ impl TryFrom<wire::AppChanged> for AppChanged {
             Ok(wire::Outcome::Changed) => Outcome::Changed,
             Ok(wire::Outcome::Unchanged) => Outcome::Unchanged,
             Ok(wire::Outcome::Deleted) => Outcome::Deleted,
-            Ok(wire::Outcome::Unknown) | Err(_) => return required(None, "the outcome of a change"),
+            Ok(wire::Outcome::Unknown) | Err(_) => return required(None, "unknown app change outcome"),
         };
         let generation = GenerationId(changed.generation);
         Ok(Self { app: read_app_name(&changed.app)?, outcome, version: changed.version, generation })

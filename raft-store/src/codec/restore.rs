@@ -1,4 +1,4 @@
-//! Port reservations and deferred balancers as protobuf, for commands and snapshots.
+//! Protobuf encoding of port reservations and deferred balancers, for commands and snapshots.
 
 use flotilla_spec::AppName;
 
@@ -73,7 +73,7 @@ pub(super) fn write_change(change: &RestoreChange) -> wire::Restore {
 }
 
 pub(super) fn read_change(restore: wire::Restore) -> Result<RestoreChange, DecodeError> {
-    Ok(match required(restore.step, "a step of a restore")? {
+    Ok(match required(restore.step, "unknown restore step")? {
         wire::Step::ReservePorts(wire::Reservations { apps }) => RestoreChange::ReservePorts {
             apps: apps.into_iter().map(read_reservation).collect::<Result<_, _>>()?,
         },
@@ -106,6 +106,6 @@ pub(super) fn write_deferred(name: &str, deferred: &DeferredBalancer) -> wire::D
 }
 
 pub(super) fn read_deferred(wire: wire::DeferredBalancer) -> Result<(String, DeferredBalancer), DecodeError> {
-    let (name, balancer) = read_balancer(required(wire.balancer, "a balancer")?)?;
+    let (name, balancer) = read_balancer(required(wire.balancer, "missing balancer")?)?;
     Ok((name, DeferredBalancer { node: wire.node, balancer }))
 }

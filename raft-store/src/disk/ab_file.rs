@@ -1,14 +1,14 @@
-//! Small records in two files each, `name.a` and `name.b`, outside of sled.
+//! Stores a small record outside sled, in a pair of files (slots) named `name.a` and `name.b`.
 //!
-//! A slot is a file of one block that is overwritten in place: its size never changes, so
-//! `fdatasync` writes one block and no metadata. Each record carries a sequence number and a CRC; the
-//! valid record with the highest number counts. Two ways of writing, for two needs:
+//! A slot is a one-block file that is overwritten in place. Its size never changes, so `fdatasync` writes one block and
+//! no metadata. Each record has a sequence number and a CRC, and the valid record with the highest number wins. There
+//! are two write modes:
 //!
-//! - `save_both` (identity and vote): first one slot durably, then the other. Whichever *single* slot is
-//!   damaged later, the other one holds the last record that anybody was told of. One bad slot therefore never
-//!   brings an older vote back, which simple alternation would.
-//! - `put` + `sync` (the mark): writes to one slot as often as it likes without waiting, and changes slots only
-//!   once that one is durable. The record last synced is never overwritten.
+//! - `save_both` (identity and vote) writes and syncs one slot, then the other. If any *single* slot is corrupted
+//!   later, the other still holds the last acknowledged record. One bad slot therefore never restores an older vote, as
+//!   it would with simple alternation.
+//! - `put` + `sync` (the log's high-water mark) writes to one slot any number of times without syncing, and switches
+//!   slots only once that slot is durable. The last synced record is never overwritten.
 
 use std::{
     fs::{File, OpenOptions},
@@ -38,11 +38,11 @@ pub(super) struct AbFile<R> {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SlotError {
     /// Neither file exists.
-    #[error("{0} and its twin do not exist")]
+    #[error("neither {0} nor its second copy exists")]
     Absent(PathBuf),
-    #[error("neither {0} nor its twin holds a valid record")]
+    #[error("neither {0} nor its second copy contains a valid record")]
     Damaged(PathBuf),
-    #[error("{path} has format {format}")]
+    #[error("{path} has unknown format {format}")]
     Newer { path: PathBuf, format: u8 },
     #[error("record of {bytes} bytes does not fit into a slot")]
     TooLarge { bytes: usize },
@@ -51,7 +51,7 @@ pub(super) enum SlotError {
 }
 
 impl<R: Message + Default> AbFile<R> {
-    /// Makes both files, durably and each with `record`. The caller syncs the directory.
+    /// Creates both files with `record` and syncs them. The caller syncs the directory.
     pub(super) fn create(dir: &Path, name: &str, format: u8, record: &R) -> Result<Self, SlotError> {
         let create_file =
             |path: PathBuf| OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path);
@@ -65,7 +65,7 @@ impl<R: Message + Default> AbFile<R> {
         Ok(slots)
     }
 
-    /// Reads the newest valid record. Changes nothing, so it needs no lock.
+    /// Reads the newest valid record. Writes nothing, so it needs no lock.
     pub(super) fn read(dir: &Path, name: &str, format: u8) -> Result<R, SlotError> {
         let (_, _, record) = read_newest(&paths(dir, name), format)?;
         Ok(record)
@@ -79,8 +79,8 @@ impl<R: Message + Default> AbFile<R> {
             OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)
         };
         let files = [open(&paths[0])?, open(&paths[1])?];
-        // The record that was read may be in the page cache alone. Once the other slot has it durably, this one may
-        // be overwritten next.
+        // The record just read may exist only in the page cache. Once it is durable in the other slot, this slot can
+        // safely be overwritten.
         let slots = Self { files, sequence, write_slot: slot, format, record: PhantomData };
         slots.write(1 - slot, &record)?;
         slots.files[1 - slot].sync_all()?;
@@ -166,8 +166,8 @@ fn encode(format: u8, sequence: u64, body: &[u8]) -> Result<Vec<u8>, SlotError> 
     Ok(bytes)
 }
 
-/// Reads a slot's format, sequence and body; `None` if it is damaged. The framing is the same for all formats, so an
-/// older binary can tell "newer" from "damaged".
+/// Decodes a slot's format, sequence number and body; `None` if it is corrupt. The framing is the same in all formats,
+/// so an older binary can distinguish a newer format from corruption.
 fn decode(bytes: &[u8]) -> Option<(u8, u64, &[u8])> {
     if bytes.len() != SLOT_BYTES || &bytes[..4] != MAGIC {
         return None;

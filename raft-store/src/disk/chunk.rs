@@ -1,13 +1,13 @@
-//! How a log entry lies in sled: as chunks of at most 4 KiB, each with a format byte and a CRC.
+//! Stores each log entry in sled as chunks of at most 4 KiB, each with a format byte and a CRC.
 //!
-//! sled moves values, and leaf pages that grew by them, out of its log into files of their own that
-//! it never syncs. That starts at values of 16 KiB; at 4 KiB no such file was ever seen.
+//! sled moves large values, and the leaf pages that hold them, out of its log into blob files that it never syncs. This
+//! starts at values of 16 KiB; at 4 KiB no blob file has been observed.
 
 use std::ops::Range;
 
 pub(super) const CHUNK_BYTES_MAX: usize = 4_096;
 
-/// First byte of the keys of entries, which no other key in the tree has.
+/// First byte of every log entry key. No other key in the tree starts with it.
 const ENTRY_PREFIX: u8 = b'e';
 const FORMAT: u8 = 1;
 /// Size of a chunk's header in bytes: format byte, CRC, number of parts.
@@ -16,22 +16,22 @@ const KEY_BYTES: usize = 1 + 8 + 2;
 
 type Key = [u8; KEY_BYTES];
 
-/// Why a chunk, or an entry made of chunks, cannot be what was written.
+/// Why a chunk, or an entry reassembled from chunks, is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ChunkError {
     #[error("the key of a log chunk is malformed")]
     MalformedKey,
     #[error("log entry {index} part {part} is shorter than its header")]
     Truncated { index: u64, part: u16 },
-    #[error("log entry {index} part {part} has the unknown format {format}")]
+    #[error("log entry {index} part {part} has unknown format {format}")]
     UnknownFormat { index: u64, part: u16, format: u8 },
-    #[error("log entry {index} part {part} has a wrong checksum")]
+    #[error("checksum mismatch in log entry {index} part {part}")]
     ChecksumMismatch { index: u64, part: u16 },
-    #[error("log entry {index} lacks a part")]
+    #[error("log entry {index} is missing a part")]
     MissingPart { index: u64 },
 }
 
-/// Key of one part of an entry. The numbers are big-endian, so that sled's order of bytes is the order of the log.
+/// Key of one part of an entry. The numbers are big-endian, so that sled's byte order matches log order.
 pub(super) fn key(index: u64, part: u16) -> Key {
     let mut key = [ENTRY_PREFIX; KEY_BYTES];
     key[1..9].copy_from_slice(&index.to_be_bytes());
@@ -39,7 +39,7 @@ pub(super) fn key(index: u64, part: u16) -> Key {
     key
 }
 
-/// The keys of all parts of the entries `indexes`.
+/// The key range that covers all parts of the entries in `indexes`.
 pub(super) fn keys(indexes: Range<u64>) -> Range<Key> {
     key(indexes.start, 0)..key(indexes.end, 0)
 }
@@ -53,9 +53,9 @@ pub(super) fn parse_key(key: &[u8]) -> Result<(u64, u16), ChunkError> {
     }
 }
 
-/// Splits an entry into the key and value of each part. An entry of no bytes still has one part.
+/// Splits an entry into the key and value of each part. An empty entry still has one part.
 ///
-/// Panics above 256 MiB, which is a hundred times what an entry may have.
+/// Panics above 256 MiB, about a hundred times the maximum entry size.
 pub(super) fn split(index: u64, entry: &[u8]) -> impl Iterator<Item = (Key, Vec<u8>)> {
     let parts = entry.len().div_ceil(CHUNK_BYTES_MAX).max(1);
     let parts = u16::try_from(parts).expect("an entry is far smaller than 65,535 chunks");
@@ -72,7 +72,7 @@ pub(super) fn split(index: u64, entry: &[u8]) -> impl Iterator<Item = (Key, Vec<
     })
 }
 
-/// Puts entries together again from their chunks, which are fed in the order of their keys.
+/// Reassembles log entries from their chunks, which must be fed in key order.
 #[derive(Debug, Default)]
 pub(super) struct Reassembler {
     partial: Option<PartialEntry>,
@@ -87,7 +87,7 @@ struct PartialEntry {
 }
 
 impl Reassembler {
-    /// Takes the next chunk, and returns the entry's index and bytes if it was the last one of an entry.
+    /// Adds the next chunk. Returns the entry's index and bytes if the chunk completes an entry.
     pub(super) fn feed(&mut self, key: &[u8], value: &[u8]) -> Result<Option<(u64, Vec<u8>)>, ChunkError> {
         let (index, part) = parse_key(key)?;
         let (parts, bytes) = decode_chunk(index, part, key, value)?;
@@ -136,7 +136,7 @@ fn decode_chunk<'a>(
     Ok((parts, bytes))
 }
 
-/// CRC of a chunk and its key, so that a chunk that turns up in another's place is noticed.
+/// CRC of a chunk and its key, so that a chunk stored under the wrong key is detected.
 fn checksum(key: &[u8], parts: u16, bytes: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(key);

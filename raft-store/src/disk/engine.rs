@@ -1,10 +1,10 @@
-//! sled, with what it needs to be safe. The only file that knows sled.
+//! Wraps sled with the workarounds that make it crash-safe. No other file uses sled.
 //!
-//! sled 0.34.7 calls its data durable after `sync_file_range`, which does not commit a file's size
-//! or extents: in simulated power cuts 15 of 20 stores would not open again. With an `fdatasync` of our
-//! own after each flush 0 of 77 were bad. `sync` does both, and nothing counts as stored before it returns.
+//! sled 0.34.7 treats data as durable after `sync_file_range`, which does not commit a file's size or extents: in
+//! simulated power failures, 15 of 20 stores failed to reopen. With an extra `fdatasync` after each flush, 0 of 77
+//! failed. `sync` does both, and nothing is durable until it returns.
 //!
-//! Not in here: when these functions are called (`writer`), and what an entry means (`log`).
+//! `writer` decides when these functions are called, and `log` interprets the entries.
 
 use std::{
     fs::{DirEntry, File},
@@ -26,9 +26,9 @@ use crate::{codec, types::LogId};
 
 const CACHE_BYTES: u64 = 32 << 20;
 const PURGED_KEY: &[u8] = b"purged";
-/// Key of the record that says whose log this is: a log that was swapped, or that sled lost whole, does not have it.
+/// Key of the record that identifies the log's node. It is wrong or missing if the log was swapped or sled lost all data.
 const OWNER_KEY: &[u8] = b"owner";
-/// Number of keys that one sled batch deletes, give or take one entry.
+/// Number of keys deleted per sled batch, give or take one entry.
 const DELETE_BATCH: usize = 1_024;
 
 #[derive(Clone, Debug)]
@@ -40,11 +40,11 @@ pub(crate) struct Engine {
 #[derive(Debug)]
 pub(crate) struct EngineWriter {
     engine: Engine,
-    /// A handle of our own on sled's file, for `fdatasync`.
+    /// A separate handle to sled's data file, for `fdatasync`.
     file: File,
 }
 
-/// What a scan of the whole log found. All checksums were right and no index was missing.
+/// The result of scanning the whole log. All checksums matched and no index was missing.
 #[derive(Debug, Default)]
 pub(crate) struct LogScan {
     pub(crate) owner: Option<Vec<u8>>,
@@ -62,16 +62,16 @@ pub(crate) enum EngineError {
     Io(#[from] io::Error),
     #[error(transparent)]
     Chunk(#[from] ChunkError),
-    #[error("log entry {index} cannot be decoded: {source}")]
+    #[error("failed to decode log entry {index}: {source}")]
     Decode { index: u64, source: codec::DecodeError },
-    #[error("the log jumps from entry {from} to entry {to}")]
+    #[error("the log has a gap between entries {from} and {to}")]
     Gap { from: u64, to: u64 },
-    #[error("sled wrote {0}, which it never syncs")]
+    #[error("found blob file {0}, which sled never syncs to disk")]
     Blob(String),
 }
 
 impl EngineWriter {
-    /// Opens the log. On a damaged file this may panic or never return, so the caller runs it in a thread of its own.
+    /// Opens the log. On a corrupt file this may panic or hang, so the caller runs it on a dedicated thread.
     pub(crate) fn open(dir: &Path) -> Result<Self, EngineError> {
         remove_unfinished_snapshots(dir)?;
         sync_and_drop_page_cache(dir)?;
@@ -79,7 +79,7 @@ impl EngineWriter {
             .path(dir)
             .mode(sled::Mode::LowSpace)
             .cache_capacity(CACHE_BYTES)
-            // A flush that nobody waits for would hide its error, so sled makes none by itself.
+            // Disable background flushes, whose errors would go unreported.
             .flush_every_ms(None)
             .open()?;
         let file = File::open(dir.join("db"))?;
@@ -91,7 +91,7 @@ impl EngineWriter {
         self.engine.clone()
     }
 
-    /// Writes the owner and makes the files that sled created durable, so that they are found after a power cut.
+    /// Writes the owner record and syncs the files that sled created, so that they survive a power failure.
     pub(crate) fn sync_creation(&self, dir: &Path, owner: &[u8]) -> Result<(), EngineError> {
         self.engine.db.insert(OWNER_KEY, owner)?;
         self.sync()?;
@@ -116,7 +116,7 @@ impl EngineWriter {
         Ok(self.file.sync_data()?)
     }
 
-    /// Deletes the entries from `since` on, last first: a crash in between leaves a shorter log and no hole.
+    /// Deletes the entries from index `since` on, last first, so that a crash leaves a shorter log but no gap.
     pub(crate) fn truncate(&self, since: u64) -> Result<(), EngineError> {
         let db = &self.engine.db;
         let keys = db.range(chunk::keys(since..u64::MAX)).keys().rev();
@@ -124,21 +124,21 @@ impl EngineWriter {
         self.sync()
     }
 
-    /// Records durably that everything up to `upto` is gone, then deletes it.
+    /// Durably records that all entries up to `upto` are purged, then deletes them.
     pub(crate) fn purge(&self, upto: &LogId) -> Result<(), EngineError> {
         self.engine.db.insert(PURGED_KEY, codec::raft::encode_log_id(upto))?;
         self.sync()?;
         self.delete_purged(upto)
     }
 
-    /// Deletes the entries up to `upto` without a sync: what comes back after a crash is deleted again when the log
+    /// Deletes the entries up to `upto` without syncing. Any that reappear after a crash are deleted again when the log
     /// is opened.
     fn delete_purged(&self, upto: &LogId) -> Result<(), EngineError> {
         let db = &self.engine.db;
         delete(db, db.range(chunk::keys(0..upto.index + 1)).keys())
     }
 
-    /// Checks every byte of the log.
+    /// Reads the whole log, verifying every checksum and that the indexes are contiguous.
     pub(crate) fn scan(&self) -> Result<LogScan, EngineError> {
         let db = &self.engine.db;
         let mut scan =
@@ -199,12 +199,12 @@ impl Engine {
 }
 
 impl EngineError {
-    /// Converts the error into one that tells a disk that fails from data that are damaged.
+    /// Converts to an `OpenError`, distinguishing I/O failures from corrupt data.
     pub(crate) fn into_open_error(self) -> OpenError {
         match self {
-            // sled gives this error for a file that is shorter than it should be.
+            // sled returns this error for a truncated file.
             Self::Sled(sled::Error::Io(err)) if err.kind() == io::ErrorKind::UnexpectedEof => {
-                OpenError::Lost { why: format!("its log is cut off: {err}") }
+                OpenError::Lost { why: format!("its log is truncated: {err}") }
             }
             Self::Io(err) | Self::Sled(sled::Error::Io(err)) => OpenError::Io(err),
             Self::Decode { index, source } => decode_error(&format!("log entry {index}"), source),
@@ -224,7 +224,7 @@ fn delete(db: &sled::Tree, keys: impl Iterator<Item = sled::Result<sled::IVec>>)
         let (_, part) = chunk::parse_key(&key)?;
         batch.remove(key);
         batched += 1;
-        // Part 0 comes last when going from the end, so a batch never leaves half an entry behind.
+        // Part 0 comes last in reverse order, so a truncation batch never leaves a partial entry behind.
         if batched >= DELETE_BATCH && part == 0 {
             db.apply_batch(std::mem::take(&mut batch))?;
             batched = 0;
@@ -233,7 +233,7 @@ fn delete(db: &sled::Tree, keys: impl Iterator<Item = sled::Result<sled::IVec>>)
     Ok(db.apply_batch(batch)?)
 }
 
-/// What is in a directory that may not be there yet.
+/// Lists a directory, treating a missing one as empty.
 fn dir_entries(dir: &Path) -> io::Result<impl Iterator<Item = io::Result<DirEntry>> + use<>> {
     match dir.read_dir() {
         Ok(entries) => Ok(Some(entries).into_iter().flatten()),
@@ -242,8 +242,8 @@ fn dir_entries(dir: &Path) -> io::Result<impl Iterator<Item = io::Result<DirEntr
     }
 }
 
-/// Removes unfinished snapshots of sled. A crash while sled writes `snap.<lsn>.generating` leaves an empty file that
-/// its next open takes for the newest snapshot, and then calls the store corrupt.
+/// Removes sled's own unfinished snapshots. A crash while sled writes `snap.<lsn>.generating` leaves an empty file,
+/// which sled mistakes for the newest snapshot on the next open, and then reports corruption.
 fn remove_unfinished_snapshots(dir: &Path) -> io::Result<()> {
     for entry in dir_entries(dir)? {
         let path = entry?.path();
@@ -255,9 +255,9 @@ fn remove_unfinished_snapshots(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Syncs the files in `dir` and drops them from the page cache, so that what is read next comes from the disk. After a
-/// failed sync the kernel may go on showing what it could not write, also to the next process. That data would count as
-/// part of the log, be acknowledged, and be gone after a power cut.
+/// Syncs the files in `dir` and drops them from the page cache, so that the next reads come from disk. After a failed
+/// sync the kernel may keep returning the unwritten data, even to another process. That data would be treated as part
+/// of the log, acknowledged, and then lost in a power failure.
 fn sync_and_drop_page_cache(dir: &Path) -> io::Result<()> {
     for entry in dir_entries(dir)? {
         let entry = entry?;
@@ -271,7 +271,7 @@ fn sync_and_drop_page_cache(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Fails if there is a blob file, which would hold part of the log without ever having been synced.
+/// Fails if sled has written a blob file, which would hold part of the log without ever having been synced.
 fn ensure_no_blobs(dir: &Path) -> Result<(), EngineError> {
     match dir.join("blobs").read_dir()?.next() {
         Some(blob) => Err(EngineError::Blob(blob?.path().display().to_string())),

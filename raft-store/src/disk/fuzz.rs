@@ -1,4 +1,4 @@
-//! Checks of records that come back from disks and peers changed.
+//! Fuzz target for corrupted records read from disk or received from peers.
 
 use openraft::EntryPayload;
 
@@ -12,9 +12,8 @@ use crate::{
     types::{Entry, SnapshotMeta},
 };
 
-/// Reads a changed record. The first byte of `data` says which record; then come the changes, each a place (two
-/// bytes) and the bits that are flipped there. For records of foreign peers, the bytes of the record itself follow
-/// instead.
+/// Decodes a corrupted record. The first byte of `data` selects the record type. The rest is a list of mutations, each
+/// a two-byte offset and a mask of bits to flip, or the raw bytes of a record from an untrusted peer.
 pub fn stored_records(data: &[u8]) {
     let Some((kind, rest)) = data.split_first() else { return };
     match kind % 4 {
@@ -26,7 +25,7 @@ pub fn stored_records(data: &[u8]) {
 }
 
 fn sample_entry() -> Entry {
-    let batch = codec::decode_batch(&EVERY_COMMAND).expect("commands of our own");
+    let batch = codec::decode_batch(&EVERY_COMMAND).expect("the sample batch is valid");
     Entry { log_id: Default::default(), payload: EntryPayload::Normal(batch) }
 }
 
@@ -39,7 +38,7 @@ fn flip_bits(bytes: &[u8], mutations: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Checks that an entry that can be read can also be written, and then reads as the same.
+/// Checks that any record that decodes also survives an encode/decode round trip unchanged.
 fn check_round_trip(bytes: &[u8]) {
     if let Ok(entry) = raft::decode_entry(bytes) {
         assert_eq!(raft::decode_entry(&raft::encode_entry(&entry)), Ok(entry));
@@ -61,8 +60,7 @@ fn check_round_trip(bytes: &[u8]) {
     }
 }
 
-/// Changes a log entry in the form in which it lies in sled, keys included, and checks that it is refused or the
-/// same.
+/// Corrupts a log entry as stored in sled, keys included, and checks that it is either rejected or read back unchanged.
 fn check_log_entry(mutations: &[u8]) {
     let (index, entry) = (7, raft::encode_entry(&sample_entry()));
     let chunks: Vec<_> = split(index, &entry).collect();

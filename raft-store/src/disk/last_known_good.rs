@@ -1,10 +1,11 @@
-//! What a node served last, beside the store: read before the store is opened, and all there is when that cannot be.
+//! The node's last known good state, kept outside the store. It is read before the store is opened, and is the fallback
+//! when the store cannot be opened.
 //!
 //! ```text
-//! served.a served.b:  "flotserv" | format u8 | sequence u64 | length u64 | body | SHA-256 of all before
+//! served.a served.b:  "flotserv" | format u8 | sequence u64 | length u64 | body | SHA-256 of the preceding bytes
 //! ```
-//! Each is written in place, in turns, and the one that is not being written is whole. They are longer than what is in them,
-//! so that a disk without room still takes what changes. The code of filters has files of its own.
+//! The two files are overwritten in place alternately, so the one that is not being written is intact. They are
+//! preallocated, so updates still succeed on a full disk. WebAssembly modules are stored in separate files.
 
 use std::{
     fs::{File, OpenOptions},
@@ -27,18 +28,18 @@ const MAGIC: &[u8; 8] = b"flotserv";
 const FORMAT: u8 = 1;
 const HEADER_BYTES: usize = 8 + 1 + 8 + 8;
 const DIGEST_BYTES: usize = 32;
-/// Least room that is reserved for a file, in bytes.
+/// Minimum preallocated file size, in bytes.
 const RESERVED_BYTES_MIN: usize = 64 << 10;
 
-/// What is in the file.
+/// The state that this node last served, from which it can serve without its store.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LastKnownGood {
     pub identity: Identity,
-    /// The part of the fleet that concerns this node, as [`Fleet::node_view`] returns it.
+    /// The part of the replicated state that this node needs, as returned by [`Fleet::node_view`].
     pub fleet: Arc<Fleet>,
 }
 
-/// The only writer of the file that remembers what the node serves.
+/// The only writer of the files that hold the node's last known good state.
 #[derive(Debug)]
 pub struct LastKnownGoodFile {
     paths: [PathBuf; 2],
@@ -57,7 +58,7 @@ struct Record {
 }
 
 impl LastKnownGoodFile {
-    /// Changes nothing, and never fails: a file that cannot be read is as good as none.
+    /// Loads the newest valid state from `dir`. Writes nothing and never fails: an unreadable file is treated as missing.
     pub fn open(dir: &Path) -> (Self, Option<LastKnownGood>) {
         let paths = ["served.a", "served.b"].map(|name| dir.join(name));
         let mut newest: Option<(u64, usize, LastKnownGood)> = None;
@@ -73,7 +74,7 @@ impl LastKnownGoodFile {
                 Ok(None) => {}
                 Err(err) if err.kind() == io::ErrorKind::NotFound => {}
                 Err(err) => {
-                    tracing::warn!(path = %path.display(), error = %err, "what was served last cannot be read")
+                    tracing::warn!(path = %path.display(), error = %err, "failed to read last known good state")
                 }
             }
         }
@@ -86,7 +87,7 @@ impl LastKnownGoodFile {
         }
     }
 
-    /// Durable when it returns.
+    /// Writes the state over the older of the two files, and syncs that file before returning.
     pub fn write(&mut self, state: &LastKnownGood) -> io::Result<()> {
         let sequence = self.sequence + 1;
         let bytes = encode(sequence, &state.identity, &self.modules.store(&state.fleet)?);
@@ -97,7 +98,7 @@ impl LastKnownGoodFile {
             .truncate(false)
             .open(&self.paths[self.next_slot])?;
         if file.metadata()?.len() < bytes.len() as u64 {
-            // Written and not only made long: then the disk has the room.
+            // Write zeros instead of extending a sparse file, so that the disk blocks are really allocated.
             let reserved = (2 * bytes.len()).next_power_of_two().max(RESERVED_BYTES_MIN);
             file.write_all_at(&vec![0; reserved], 0)?;
         }
@@ -118,13 +119,13 @@ fn encode(sequence: u64, identity: &Identity, fleet: &Fleet) -> Vec<u8> {
     bytes.push(FORMAT);
     bytes.extend(sequence.to_be_bytes());
     bytes.extend((record.encoded_len() as u64).to_be_bytes());
-    record.encode(&mut bytes).expect("a Vec grows");
+    record.encode(&mut bytes).expect("encoding into a Vec cannot fail");
     let digest = Sha256::digest(&bytes);
     bytes.extend(digest);
     bytes
 }
 
-/// `None`: it is not what was written whole by a version that this one understands.
+/// Reads a file's sequence number and state. Returns `None` if it is incomplete, corrupt or in an unknown format.
 fn read(path: &Path) -> io::Result<Option<(u64, LastKnownGood)>> {
     let mut bytes = Vec::new();
     File::open(path)?.read_to_end(&mut bytes)?;
@@ -176,7 +177,7 @@ mod tests {
             file.write(&state_at(index)).unwrap();
             assert_eq!(read(), Some(index));
         }
-        // The third one is in `a`. Any damage to it, and the second counts.
+        // The third record is in `a`. If that file is corrupted in any way, the second record is used.
         let path = dir.path().join("served.a");
         let intact = std::fs::read(&path).unwrap();
         let length = encode(3, &state_at(3).identity, &state_at(3).fleet).len();
@@ -186,9 +187,9 @@ mod tests {
             std::fs::write(&path, damaged).unwrap();
             assert_eq!(read(), Some(2), "byte {offset}");
             std::fs::write(&path, &intact[..offset]).unwrap();
-            assert_eq!(read(), Some(2), "cut off at {offset}");
+            assert_eq!(read(), Some(2), "truncated at {offset}");
         }
-        // Writing goes on where the damage is.
+        // The next write overwrites the corrupt file.
         let (mut file, _) = LastKnownGoodFile::open(dir.path());
         file.write(&state_at(9)).unwrap();
         assert_eq!(read(), Some(9));
@@ -219,12 +220,12 @@ mod tests {
         file.write(&with(1, &["same", "gone"])).unwrap();
         assert_eq!(LastKnownGoodFile::open(dir.path()).1, Some(with(1, &["same", "gone"])));
         file.write(&with(2, &["same"])).unwrap();
-        assert_eq!(files(), 2, "the record before has both");
+        assert_eq!(files(), 2, "the previous record references both");
         let (mut file, last) = LastKnownGoodFile::open(dir.path());
         assert_eq!(last, Some(with(2, &["same"])));
         file.write(&with(3, &["same", "more"])).unwrap();
         assert_eq!(files(), 2);
-        // What is damaged is missing, and nothing else.
+        // Only the corrupt module is dropped.
         let same = ModuleDigest::of(b"same").to_string().replace(':', "-");
         std::fs::write(dir.path().join("served.modules").join(same), "damaged").unwrap();
         assert_eq!(LastKnownGoodFile::open(dir.path()).1, Some(with(3, &["more"])));

@@ -1,6 +1,6 @@
 //! The lock that lets only one process at a time use a data directory.
 //!
-//! It is an advisory lock that the kernel drops with the process, so a crash leaves nothing to clean up.
+//! It is an advisory lock that the kernel releases when the process exits, so a crash leaves nothing to clean up.
 
 use std::{
     fs::{File, OpenOptions},
@@ -15,13 +15,13 @@ use super::OpenError;
 
 #[derive(Debug)]
 pub(crate) struct DirLock {
-    /// Stands before `_released`, because fields are dropped in order and the signal must come after the unlocking.
+    /// Declared before `_released`: fields are dropped in order, and the signal must follow the unlock.
     _file: Flock<File>,
     _released: watch::Sender<()>,
 }
 
 impl DirLock {
-    /// Locks the directory. The receiver's channel closes when the lock has been let go.
+    /// Locks the directory. The returned channel closes when the lock is released.
     pub(super) fn acquire(dir: &Path) -> Result<(Self, watch::Receiver<()>), OpenError> {
         let file =
             OpenOptions::new().read(true).write(true).create(true).truncate(false).open(dir.join("lock"))?;
@@ -32,7 +32,7 @@ impl DirLock {
             }
             Err((_, errno)) => return Err(OpenError::Io(errno.into())),
         };
-        // The process id is there only for the message of a second process that finds the directory locked.
+        // The PID is only used in the error message of another process that finds the directory locked.
         file.set_len(0)?;
         file.write_all(std::process::id().to_string().as_bytes())?;
         let (released, closed) = watch::channel(());
@@ -40,11 +40,11 @@ impl DirLock {
     }
 }
 
-/// Whether another process has the store open. Writes nothing, so that it can be asked on any disk.
+/// Fails if another process has the store open. Writes nothing, so it also works on a full or read-only disk.
 pub(super) fn ensure_unlocked(dir: &Path) -> Result<(), OpenError> {
-    // Without the file, or when it cannot be read, nobody is known to have it.
+    // A missing or unreadable lock file counts as unlocked.
     let Ok(file) = File::open(dir.join("lock")) else { return Ok(()) };
-    // Shared, so that two who ask at the same time do not take each other for a node.
+    // Take a shared lock, so that two concurrent checks do not mistake each other for a running node.
     match Flock::lock(file, FlockArg::LockSharedNonblock) {
         Err((file, nix::errno::Errno::EWOULDBLOCK)) => {
             Err(OpenError::Locked { dir: dir.to_owned(), pid: holder_pid(file) })
@@ -53,7 +53,7 @@ pub(super) fn ensure_unlocked(dir: &Path) -> Result<(), OpenError> {
     }
 }
 
-/// Id of the process that holds the lock; `None` in the instant between its taking the lock and writing the number.
+/// PID of the process that holds the lock; `None` if it has taken the lock but not yet written its PID.
 fn holder_pid(mut file: File) -> Option<u32> {
     let mut text = String::new();
     file.read_to_string(&mut text).ok()?;

@@ -1,7 +1,7 @@
-//! Making a store and opening it again: what must be true before a node may take part in Raft.
+//! Creates and reopens a store, and checks the conditions under which a node may participate in Raft.
 //!
-//! The checks are one pure function, `judge`. sled may panic or never return on a damaged file, so all
-//! of it runs in a thread that can be given up.
+//! The checks are in one pure function, `validate_log`. sled may panic or hang on a corrupt file, so everything runs on
+//! a thread that can be abandoned.
 
 use std::{
     any::Any,
@@ -35,19 +35,19 @@ use crate::{
     types::{LogId, Vote},
 };
 
-/// Below this much free space a store is not opened: sled itself writes while it opens, and what it
-/// leaves behind on a full disk it takes for corruption later.
+/// Minimum free space for opening a store. sled writes while it opens, and later reports the partial writes that it
+/// left on a full disk as corruption.
 const OPEN_SPACE_MIN_BYTES: u64 = 4 << 20;
-/// How long sled's own lock may outlive a store that this process has just closed.
+/// How long to wait for sled to release its own file lock after this process has closed the store.
 const SLED_LOCK_WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug)]
 pub struct StoreOptions {
-    /// The directory must belong to this cluster, if given.
+    /// If set, the data directory must belong to this cluster.
     pub cluster: Option<ClusterId>,
-    /// How long opening or creating the store may take before it counts as lost.
+    /// How long opening or creating the store may take before it fails with `OpenError::Lost`.
     pub open_deadline: Duration,
-    /// Free space on the disk, in bytes, below which `StoreStatus::has_free_space` is false.
+    /// Free disk space, in bytes, below which `StoreStatus::has_free_space` is false.
     pub free_space_min_bytes: u64,
     /// Growth of the log since the last snapshot, in bytes, at which `StoreStatus::wants_snapshot` becomes true.
     pub snapshot_every_bytes: u64,
@@ -66,7 +66,7 @@ impl Default for StoreOptions {
     }
 }
 
-/// Why there is no store. Each says what to do.
+/// Why a store could not be opened or created. Each message includes a remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error(
@@ -75,14 +75,15 @@ pub enum OpenError {
         pid.map_or("another process".to_owned(), |pid| format!("process {pid}"))
     )]
     Locked { dir: PathBuf, pid: Option<u32> },
-    #[error("there is no store in {}: make or join a cluster first", dir.display())]
+    #[error("there is no store in {}: create or join a cluster first", dir.display())]
     Absent { dir: PathBuf },
     #[error("{} already holds node {} of cluster {}: choose another directory", dir.display(), identity.node, identity.cluster)]
     Exists { dir: PathBuf, identity: Box<Identity> },
-    /// The node may have acknowledged what it no longer has. Under its old id it must never vote again.
+    /// The store is corrupt or incomplete. The node may have lost data that it acknowledged, so it must never vote
+    /// under its old id again.
     #[error(
-        "the store is lost: {why}. The node rejoins by itself if its cluster has a leader; otherwise move the data \
-         directory away, join again, and remove the old id"
+        "the store is lost: {why}. The node rejoins automatically if its cluster has a leader; otherwise move the \
+         data directory away, join again, and remove the old node id"
     )]
     Lost { why: String },
     #[error("the data directory belongs to cluster {found}, not to {expected}: choose another directory")]
@@ -91,16 +92,16 @@ pub enum OpenError {
     Newer { what: String },
     #[error("{} has {free} bytes free and opening the store needs {needed}: free some space", dir.display())]
     NoSpace { dir: PathBuf, free: u64, needed: u64 },
-    #[error("the disk refuses: {0}. Nothing is known to be lost; repair the disk")]
+    #[error("disk I/O failed: {0}. No data is known to be lost; repair the disk")]
     Io(#[from] io::Error),
 }
 
-/// The two ways to get an `OpenedStore`.
+/// Namespace for the functions that create, open and recover a store.
 #[derive(Debug)]
 pub enum Store {}
 
 impl Store {
-    /// Reads the identity of the node in `dir`, without opening or locking it. `None`: there is no node.
+    /// Reads the identity of the node in `dir` without opening or locking the store. Returns `None` if there is no store.
     pub fn read_identity(dir: &Path) -> Result<Option<Identity>, OpenError> {
         match AbFile::<NodeRecord>::read(dir, NODE, NODE_FORMAT) {
             Ok(record) => Ok(Some(record.identity())),
@@ -117,7 +118,7 @@ impl Store {
         lock::ensure_unlocked(dir)
     }
 
-    /// Makes a new store. What an earlier creation that did not finish has left is removed.
+    /// Creates a new store, removing the leftovers of any earlier creation that did not finish.
     pub async fn create(
         dir: &Path,
         identity: &Identity,
@@ -127,7 +128,7 @@ impl Store {
         run_on_thread(options.open_deadline, move || create(&dir, &identity, options)).await
     }
 
-    /// Whether a node runs with this directory.
+    /// Whether a running node has this directory locked.
     pub fn is_open(dir: &Path) -> bool {
         Self::ensure_unlocked(dir).is_err()
     }
@@ -138,7 +139,8 @@ impl Store {
     }
 }
 
-/// A thread that hangs is left to itself: the caller is told that the store is lost, and exits.
+/// Runs `work` on a dedicated thread. If it panics or exceeds `deadline`, returns `OpenError::Lost`; a hung thread is
+/// abandoned.
 async fn run_on_thread(
     deadline: Duration,
     work: impl FnOnce() -> Result<OpenedStore, OpenError> + Send + 'static,
@@ -148,11 +150,11 @@ async fn run_on_thread(
         let opened = catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
             Err(OpenError::Lost { why: format!("opening it panicked: {}", panic_message(&*panic)) })
         });
-        // Dropped, and thereby closed, if the deadline has passed.
+        // If the deadline has passed, the store is dropped here, which closes it.
         let _late = sender.send(opened);
     })?;
     match tokio::time::timeout(deadline, opened).await {
-        Ok(opened) => opened.expect("the thread always answers"),
+        Ok(opened) => opened.expect("the thread always sends a result"),
         Err(_) => {
             Err(OpenError::Lost { why: format!("it did not open within {} s", deadline.as_secs_f32()) })
         }
@@ -179,7 +181,7 @@ fn create(dir: &Path, identity: &Identity, options: StoreOptions) -> Result<Open
     engine.sync_creation(&log_dir(dir), &identity.owner()).map_err(EngineError::into_open_error)?;
     AbFile::create(dir, MARK, MARK_FORMAT, &MarkRecord::default())?;
     sync_dir(dir)?;
-    // Last: a directory without identity is empty, whatever else is in it.
+    // Write the identity last: without it the directory counts as empty, whatever else it contains.
     AbFile::create(dir, NODE, NODE_FORMAT, &NodeRecord::new(identity))?;
     sync_dir(dir)?;
     assemble(dir, options, engine, lock, closed)
@@ -195,7 +197,7 @@ fn open(dir: &Path, options: StoreOptions) -> Result<OpenedStore, OpenError> {
     let (lock, closed) = DirLock::acquire(dir)?;
     require_space(dir)?;
     if !log_dir(dir).join("db").is_file() {
-        return Err(lost("its log is gone"));
+        return Err(lost("its log is missing"));
     }
     let engine = open_engine(&log_dir(dir))?;
     assemble(dir, options, engine, lock, closed)
@@ -219,21 +221,21 @@ fn assemble(
         }
     }
     let state_index = state.as_ref().and_then(|state| state.meta.last_log_id).map(|last| last.index);
-    let vote = node_record.decode_vote().map_err(|err| decode_error("its vote", err))?;
+    let vote = node_record.decode_vote().map_err(|err| decode_error("the vote", err))?;
     let has_led = vote.is_some_and(|vote| vote.committed && vote.leader_id.node_id == identity.node);
     let vote = vote.map(|vote| uncommit_own_vote(vote, identity.node));
-    let committed = mark_record.decode_committed().map_err(|err| decode_error("its mark", err))?;
+    let committed = mark_record.decode_committed().map_err(|err| decode_error("the commit index", err))?;
     validate_log(&identity, &mark_record, committed.as_ref(), &scan, state_index).map_err(|error| {
         let snapshots =
             damaged.iter().map(|DamagedSnapshot { path, error }| format!("; {}: {error}", path.display()));
         lost(format!("{error}{}", snapshots.collect::<String>()))
     })?;
     for DamagedSnapshot { path, error } in &damaged {
-        tracing::warn!(path = %path.display(), error = %error, "snapshot damaged, going on from the log");
+        tracing::warn!(path = %path.display(), error = %error, "snapshot damaged; replaying the log instead");
     }
     let last_index = [scan.last.map(|last| last.index), scan.purged.map(|purged| purged.index), state_index];
     let last_index = last_index.into_iter().flatten().max().unwrap_or(0);
-    let state = State::restore(state).map_err(|err| decode_error("its snapshot", err))?;
+    let state = State::restore(state).map_err(|err| decode_error("the snapshot", err))?;
 
     let status = StoreStatus::new(dir, &options, closed);
     status.add_log_bytes(scan.bytes);
@@ -256,9 +258,9 @@ fn assemble(
     Ok(OpenedStore { identity, log, state_machine, fleet, status, reached: last_index, has_led })
 }
 
-/// An office ends with the process. openraft would go on with one that it finds in the store, at once and without a
-/// question; if the directory is an older copy, it would then write other entries where its followers have theirs.
-/// Other votes stay as they are.
+/// Marks this node's vote for itself as uncommitted, so that a former leader must win a new election after a restart.
+/// Otherwise openraft would resume the stored leadership immediately, and if the directory is an old copy, it would
+/// write entries that conflict with those of its followers. Votes for other nodes are unchanged.
 fn uncommit_own_vote(vote: Vote, node: NodeId) -> Vote {
     match vote.leader_id.node_id == node {
         true => Vote { committed: false, ..vote },
@@ -266,9 +268,9 @@ fn uncommit_own_vote(vote: Vote, node: NodeId) -> Vote {
     }
 }
 
-/// Whether log, mark and snapshot can be those of a node that has forgotten nothing.
+/// Checks that the log, the high-water mark and the snapshot are consistent, so that no acknowledged entry is missing.
 ///
-/// `state` is the index of the newest good snapshot's last entry.
+/// `snapshot_index` is the last log index in the newest valid snapshot.
 fn validate_log(
     identity: &Identity,
     mark: &MarkRecord,
@@ -277,29 +279,29 @@ fn validate_log(
     snapshot_index: Option<u64>,
 ) -> Result<(), String> {
     match scan.owner.as_deref().map(String::from_utf8_lossy) {
-        None => return Err("its log came back empty".to_owned()),
+        None => return Err("its log is empty".to_owned()),
         Some(owner) if owner.as_bytes() != identity.owner() => {
-            return Err(format!("its log is that of {owner}"));
+            return Err(format!("its log belongs to {owner}"));
         }
         Some(_) => {}
     }
     let purged = scan.purged.map(|purged| purged.index);
     let begin = purged.map_or(0, |purged| purged + 1);
     if let Some(first) = scan.first.filter(|first| *first != begin) {
-        return Err(format!("its log begins with entry {first} and not with {begin}"));
+        return Err(format!("its log starts at entry {first} instead of {begin}"));
     }
-    // Purged entries were there; entries in an installed snapshot never had to be.
+    // Purged entries count as present, and entries in an installed snapshot need never have been in the log.
     let last_index = scan.last.map(|last| last.index).max(purged).max(snapshot_index);
     if let Some(mark) = mark.last.filter(|mark| last_index.is_none_or(|last_index| last_index < *mark)) {
         return Err(match last_index {
-            None => format!("its log came back empty though it had reached entry {mark}"),
+            None => format!("its log is empty though it had reached entry {mark}"),
             Some(last_index) => format!("its log ends at entry {last_index} though it had reached {mark}"),
         });
     }
     if let Some(committed) =
         committed.filter(|committed| last_index.is_none_or(|last_index| last_index < committed.index))
     {
-        return Err(format!("its log does not have the committed entry {}", committed.index));
+        return Err(format!("its log is missing committed entry {}", committed.index));
     }
     if snapshot_index < purged {
         return Err(format!(
@@ -314,7 +316,7 @@ fn open_engine(dir: &Path) -> Result<EngineWriter, OpenError> {
     let started = Instant::now();
     loop {
         match EngineWriter::open(dir).map_err(EngineError::into_open_error) {
-            // Nobody else can have it: the directory is ours. Threads of sled let go a moment late.
+            // We hold the directory lock, so no other process has sled's lock; sled's threads just release it late.
             Err(OpenError::Io(err)) if is_sled_lock(&err) && started.elapsed() < SLED_LOCK_WAIT => {
                 std::thread::park_timeout(Duration::from_millis(10));
             }
@@ -335,13 +337,13 @@ fn require_space(dir: &Path) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// A log that has entries, but no identity: the two slots were deleted, not never written.
+/// Fails if the log has had entries but the identity is missing, which means that the identity files were deleted.
 fn ensure_no_orphaned_log(dir: &Path) -> Result<(), OpenError> {
     match AbFile::<MarkRecord>::read(dir, MARK, MARK_FORMAT) {
         Err(SlotError::Absent(_)) => Ok(()),
-        // A creation that did not finish.
+        // Left over from a creation that did not finish.
         Ok(MarkRecord { last: None, committed: None }) => Ok(()),
-        Ok(MarkRecord { .. }) => Err(lost("its identity and vote are gone")),
+        Ok(MarkRecord { .. }) => Err(lost("its identity and vote are missing")),
         Err(SlotError::Damaged(_)) => Ok(()),
         Err(err) => Err(err.into()),
     }
@@ -362,13 +364,13 @@ fn lost(reason: impl Into<String>) -> OpenError {
 pub(super) fn decode_error(what: &str, err: DecodeError) -> OpenError {
     match err {
         DecodeError::Newer { what: newer } => OpenError::Newer { what: format!("{what}: {newer}") },
-        DecodeError::Corrupt { why } => lost(format!("{what} cannot be decoded: {why}")),
+        DecodeError::Corrupt { why } => lost(format!("failed to decode {what}: {why}")),
     }
 }
 
 fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<&str>().copied();
-    text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("without a message")
+    text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("no message")
 }
 
 impl From<SlotError> for OpenError {

@@ -1,4 +1,4 @@
-//! The records in the slots: who this node is and what it voted, and how far its log reached.
+//! The records stored in A/B files: the node's identity and vote, and the log's high-water mark.
 
 use crate::{
     ClusterId, NodeId, codec,
@@ -33,10 +33,10 @@ pub(super) struct NodeRecord {
     pub(super) vote: Option<Vec<u8>>,
 }
 
-/// A lower bound of what the log must still have.
+/// The high-water mark: the point that the log is known to have reached. A shorter log has lost data.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct MarkRecord {
-    /// Index of the last entry, or of an installed snapshot, that was acknowledged.
+    /// Last acknowledged log index, from an appended entry or an installed snapshot.
     #[prost(uint64, optional, tag = "1")]
     pub(super) last: Option<u64>,
     #[prost(bytes = "vec", optional, tag = "2")]
@@ -63,7 +63,8 @@ impl NodeRecord {
         }
     }
 
-    /// Decodes the vote. An unreadable one is an error: taken for "never voted", the node could vote twice in a term.
+    /// Decodes the vote. An undecodable vote is an error: treating it as "never voted" could let the node vote twice in
+    /// a term.
     pub(super) fn decode_vote(&self) -> Result<Option<Vote>, codec::DecodeError> {
         self.vote.as_deref().map(codec::raft::decode_vote).transpose()
     }
@@ -84,7 +85,7 @@ impl MarkRecord {
 }
 
 impl Identity {
-    /// Text that is written into the log to mark it as this node's, so that it cannot be taken for another's.
+    /// The `cluster/node` string that is stored in the log to detect a log that belongs to another node.
     pub(super) fn owner(&self) -> Vec<u8> {
         format!("{}/{}", self.cluster, self.node).into_bytes()
     }

@@ -1,14 +1,13 @@
-//! Makes a new cluster from what one member of an old one has, when most of its voters are lost.
+//! Disaster recovery: forces a new cluster from the store of one member after the old cluster has lost its quorum.
 //!
-//! The whole log counts, including entries that were never known to be committed: a change that a lost leader
-//! acknowledged may have reached this node only as an entry. The result is a store of its own, with the fleet in a
-//! snapshot, this node as the only voter, and a cluster id that keeps the old members out. It is made in a folder of
-//! the data directory. Once that folder has its final name the recovery is decided, and whatever happens, the next
-//! start finishes it.
+//! The whole log is applied, including entries not known to be committed: a change that a lost leader acknowledged may
+//! have reached this node without the commit index. The result is a new store with the state in a snapshot, this node
+//! as the only voter, and a new cluster id that locks out the old members. It is built in a subdirectory of the data
+//! directory. Renaming that subdirectory commits the recovery: after a crash, the next start finishes it.
 //!
 //! ```text
-//! <dir>/recovered.new/   being made; worthless
-//! <dir>/recovered/       decided: takes the place of the old store, which goes to <dir>/lost-N
+//! <dir>/recovered.new/   being built; safe to delete
+//! <dir>/recovered/       committed: replaces the old store, which moves to <dir>/lost-N
 //! ```
 
 use std::{io, path::Path};
@@ -33,15 +32,16 @@ use crate::{
 
 const STAGING_DIR: &str = "recovered.new";
 const COMMITTED_DIR: &str = "recovered";
-/// Files and folders of a store, in the order in which they are moved. The identity comes last: without it the
-/// directory counts as empty.
+/// The files and directories of a store, in the order in which they are moved. The identity comes last: without it the
+/// data directory counts as empty.
 const STORE_FILES: [&str; 6] = ["log", "snapshots", "mark.a", "mark.b", "node.a", "node.b"];
-/// Number of log indexes that a recovery skips. Indexes serve as ids, and lost members may have given some since.
+/// Number of log indexes that a recovery skips. Indexes are used as ids, and the lost members may have assigned higher
+/// ones than this node has seen.
 pub const RECOVERY_INDEX_GAP: u64 = 1_000_000;
 
 impl Store {
-    /// Makes the member that lives in `dir` the first of a new cluster, which begins with what its store has. The
-    /// store is closed before and after. `address` is where other nodes reach this one.
+    /// Makes the node in `dir` the first member of a new cluster, which starts from the state in its store. The store
+    /// must be closed, and is closed again on return. `address` is where other nodes reach this one.
     pub async fn recover(
         dir: &Path,
         options: StoreOptions,
@@ -52,7 +52,7 @@ impl Store {
         let ReplayedStore { identity, fleet: saved, last, vote } = replay(dir, options).await?;
         let end = last.map_or(0, |last| last.index + 1);
         let identity = Identity { cluster, ..identity };
-        // The new term is above every term that this node knows of.
+        // The new term is higher than every term that this node has seen.
         let terms = [vote.map(|vote| vote.leader_id.term), last.map(|last| last.leader_id.term)];
         let term = terms.into_iter().flatten().chain([saved.cluster.controller.term]).max().unwrap_or(0) + 1;
         let index = end + RECOVERY_INDEX_GAP;
@@ -67,18 +67,18 @@ impl Store {
         Ok(identity)
     }
 
-    /// Finishes a recovery that was decided. Must be called before anything else is done with a data directory.
+    /// Finishes a committed recovery, if there is one. Must be called before any other use of a data directory.
     pub fn finish_recovery(dir: &Path) -> Result<(), OpenError> {
         let committed = dir.join(COMMITTED_DIR);
         if !committed.is_dir() {
             return Ok(());
         }
         let (_lock, _closed) = DirLock::acquire(dir)?;
-        // The log is moved first: as long as it is in the new folder, the old store is where it was or on its way
-        // out.
+        // The new log is moved first, so while it is still in `recovered/`, any store files in `dir` belong to the old
+        // store.
         if committed.join(STORE_FILES[0]).exists() && STORE_FILES.iter().any(|file| dir.join(file).exists()) {
             let old_store = super::set_aside::move_store_aside(dir)?;
-            tracing::warn!(path = %old_store.display(), "the store of the old cluster is kept here");
+            tracing::warn!(path = %old_store.display(), "moved the old cluster's store aside");
         }
         for file in STORE_FILES {
             match std::fs::rename(committed.join(file), dir.join(file)) {
@@ -92,7 +92,7 @@ impl Store {
     }
 }
 
-/// What a store contains when its whole log is applied, committed or not.
+/// The contents of a store after its whole log has been applied, committed or not.
 pub(super) struct ReplayedStore {
     identity: Identity,
     pub(super) fleet: Fleet,
@@ -121,7 +121,7 @@ pub(super) async fn replay(dir: &Path, options: StoreOptions) -> Result<Replayed
     Ok(replayed)
 }
 
-/// Writes the new store and decides the recovery.
+/// Writes the new store to the staging directory, then commits the recovery by renaming it.
 fn write_recovered_store(
     dir: &Path,
     identity: &Identity,
@@ -155,7 +155,7 @@ fn write_recovered_store(
 
     AbFile::create(&staging, MARK, MARK_FORMAT, &MarkRecord::default())?;
     let mut record = NodeRecord::new(identity);
-    // The vote is that of a node that has led, so it stands for election at once.
+    // Store the vote of a former leader, so that the node starts an election immediately.
     record.set_vote(&Vote { leader_id: LeaderId::new(term, identity.node), committed: true });
     AbFile::create(&staging, NODE, NODE_FORMAT, &record)?;
     sync_dir(&staging)?;
@@ -173,8 +173,8 @@ mod tests {
 
     use super::*;
 
-    /// Checks a recovery that was interrupted. `old` lists the parts of the old store that are still there, and
-    /// `come` is how many parts of the new one have arrived.
+    /// Checks that an interrupted recovery completes. `old` lists the old store's files that are still in place, and
+    /// `moved` is the number of new files that have already been moved.
     fn check(old: &[&str], moved: usize) {
         let dir = tempfile::tempdir().unwrap();
         let (dir, committed) = (dir.path(), dir.path().join(COMMITTED_DIR));
@@ -190,7 +190,7 @@ mod tests {
         }
         assert!(!committed.exists());
         let kept = fs::read_dir(dir.join("lost-1")).map_or(0, Iterator::count);
-        assert_eq!(kept, old.len(), "nothing of the old store is deleted");
+        assert_eq!(kept, old.len(), "no file of the old store is deleted");
         Store::finish_recovery(dir).unwrap();
     }
 

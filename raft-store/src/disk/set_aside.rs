@@ -1,4 +1,5 @@
-//! Stores that must not take part in Raft any more. They are moved to `lost-N` in the data directory, and never deleted.
+//! Sets aside stores that must no longer participate in Raft. They are moved to `lost-N` in the data directory and
+//! never deleted.
 
 use std::{
     io,
@@ -11,7 +12,7 @@ use crate::Fleet;
 const PREFIX: &str = "lost-";
 
 impl Store {
-    /// Moves the store in `dir` aside, which leaves the directory without one. Returns where the store is now.
+    /// Moves the store in `dir` to a new `lost-N` subdirectory, leaving `dir` without a store. Returns the new path.
     pub fn set_aside(dir: &Path) -> Result<PathBuf, OpenError> {
         let (_lock, _closed) = DirLock::acquire(dir)?;
         Ok(move_store_aside(dir)?)
@@ -22,18 +23,18 @@ impl Store {
         Ok(store_numbers(dir)?.into_iter().map(|number| format!("{PREFIX}{number}")).collect())
     }
 
-    /// Reads the fleet of a store that was set aside. Entries that it did not know to be committed are applied too: a
-    /// leader may have acknowledged them.
+    /// Reads the replicated state from a store that was set aside. Entries not known to be committed are applied too,
+    /// because a leader may have acknowledged them.
     pub async fn read_set_aside(store: &Path) -> Result<Fleet, OpenError> {
         Ok(replay(store, StoreOptions::default()).await?.fleet)
     }
 }
 
-/// Moves the files of a store into a new directory, whose number is higher than that of any other, and returns that.
+/// Moves the store's files into a new `lost-N` directory, numbered above all existing ones, and returns its path.
 pub(super) fn move_store_aside(dir: &Path) -> io::Result<PathBuf> {
     let destination = dir.join(format!("{PREFIX}{}", store_numbers(dir)?.last().map_or(1, |last| last + 1)));
     std::fs::create_dir(&destination)?;
-    // The identity goes first: without it the directory counts as empty, whatever else is in it.
+    // Move the identity first: without it the directory counts as empty, whatever else it contains.
     for part in ["node.a", "node.b", "mark.a", "mark.b", "log", "snapshots"] {
         match std::fs::rename(dir.join(part), destination.join(part)) {
             Err(err) if err.kind() != io::ErrorKind::NotFound => return Err(err),

@@ -1,11 +1,11 @@
-//! Snapshots as files: written beside their final name, synced, renamed, the directory synced.
+//! Snapshot files. Each is written to a temporary file, synced and renamed, and then the directory is synced.
 //!
 //! ```text
-//! "flotsnap" | format u8 | meta length u32 | body length u64 | meta | body | SHA-256 of all before
+//! "flotsnap" | format u8 | meta length u32 | body length u64 | meta | body | SHA-256 of the preceding bytes
 //! ```
-//! The same bytes go to other nodes, so the digest covers the way there too. The last two are kept, and
-//! with them the log from the older one on: when the newest turns out to be damaged, the one before it and the
-//! log give the same state. Not in here: what is in the body.
+//! The same bytes are sent to other nodes, so the digest also covers the transfer. The two newest snapshots are
+//! retained, along with the log since the older one: if the newest is corrupt, the older one plus the log yields the
+//! same state. This module does not interpret the body.
 
 use std::{
     fs::{File, OpenOptions},
@@ -53,25 +53,25 @@ pub(crate) struct SnapshotContents {
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SnapshotError {
-    #[error("the snapshot does not begin with its magic number")]
+    #[error("invalid snapshot magic number")]
     Magic,
-    #[error("the snapshot has the unknown format {0}: it was written by a newer version")]
+    #[error("the snapshot has unknown format {0}: it was written by a newer version")]
     Format(u8),
     #[error("the snapshot has {found} bytes instead of {expected}")]
     Length { expected: u64, found: u64 },
-    #[error("the snapshot's digest is wrong")]
+    #[error("snapshot digest mismatch")]
     Digest,
-    #[error("the snapshot's description cannot be decoded: {0}")]
+    #[error("failed to decode the snapshot metadata: {0}")]
     Meta(codec::DecodeError),
-    #[error("the snapshot is {found}, not {expected} as announced")]
+    #[error("snapshot metadata mismatch: expected {expected}, found {found}")]
     Mismatch { expected: String, found: String },
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
 impl Snapshots {
-    /// Reads every snapshot there is. The damaged ones are reported and stay where they are until newer ones
-    /// replace them; the contents of the newest good one are returned.
+    /// Reads all snapshots in `dir`, and returns the contents of the newest valid one. Corrupt snapshots are reported,
+    /// and stay on disk until newer ones replace them.
     pub(super) fn load(dir: &Path) -> io::Result<(Self, Option<SnapshotContents>, Vec<DamagedSnapshot>)> {
         let mut paths = Vec::new();
         for entry in dir.read_dir()? {
@@ -106,8 +106,7 @@ impl Snapshots {
         self.retained().last().cloned()
     }
 
-    /// Writes a snapshot, which is durable when the function returns. A snapshot older than the current one is of no
-    /// use here and is not kept.
+    /// Writes a snapshot and syncs it before returning. A snapshot that is older than the current one is not retained.
     pub(crate) fn write(&self, meta: &SnapshotMeta, body: &[u8]) -> io::Result<File> {
         let name = format!("{:020}-{}.snap", next_index(meta), meta.snapshot_id);
         let temporary = self.temporary_path();
@@ -127,26 +126,27 @@ impl Snapshots {
         Ok(file)
     }
 
-    /// Deletes all snapshots but the newest `RETAINED_MAX`.
+    /// Deletes all but the newest `RETAINED_MAX` snapshots.
     pub(crate) fn prune_old(&self) -> io::Result<()> {
         self.prune_all_but(RETAINED_MAX)
     }
 
-    /// Deletes all snapshots but the current one. Needed after an installation: the log does not lead from an older
-    /// snapshot to the installed one.
+    /// Deletes all but the current snapshot. Required after installing one from the leader, because the log does not
+    /// cover the range between an older snapshot and the installed one.
     pub(crate) fn prune_all_but_current(&self) -> io::Result<()> {
         self.prune_all_but(1)
     }
 
-    /// Index below which log entries may be deleted. It is the end of the older snapshot if the log leads from there
-    /// to the newer one, else the end of the newer one.
+    /// Index below which log entries may be deleted: the end of the older snapshot if the log covers the range from
+    /// there to the newer one, otherwise the end of the newer one.
     pub(crate) fn purge_limit(&self, deleted: Option<&LogId>, last: Option<&LogId>) -> u64 {
         let next_indexes: Vec<u64> =
             self.retained().iter().map(|retained| next_index(&retained.meta)).collect();
         purge_limit(&next_indexes, deleted.map(|deleted| deleted.index), last.map(|last| last.index))
     }
 
-    /// Opens a file without a name for a snapshot that arrives: whatever happens, nothing of it stays behind.
+    /// Creates an unlinked temporary file for an incoming snapshot, so that a failed transfer or a crash leaves nothing
+    /// behind.
     pub(crate) fn create_receive_file(&self) -> io::Result<File> {
         let path = self.temporary_path();
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
@@ -188,14 +188,14 @@ fn purge_limit(next_indexes: &[u64], deleted: Option<u64>, last: Option<u64>) ->
     let end = last.map_or(begin, |last| last + 1);
     let (older, newest) = match *next_indexes {
         [] => return 0,
-        // With one snapshot, a log from its beginning is as good as an older snapshot.
+        // With only one snapshot, a complete log serves as the fallback instead of an older snapshot.
         [newest] => (0, newest),
         [.., older, newest] => (older, newest),
     };
     if begin <= older && newest <= end { older } else { newest }
 }
 
-/// A snapshot file whose content is not what was written.
+/// A snapshot file that failed validation.
 #[derive(Debug)]
 pub(super) struct DamagedSnapshot {
     pub(super) path: PathBuf,
@@ -207,7 +207,7 @@ pub(crate) fn next_index(meta: &SnapshotMeta) -> u64 {
     meta.last_log_id.map_or(0, |last| last.index + 1)
 }
 
-/// Reads and checks a whole snapshot file, from its beginning.
+/// Reads and verifies a whole snapshot file, starting from its beginning.
 pub(crate) fn read(mut file: File) -> Result<SnapshotContents, SnapshotError> {
     file.rewind()?;
     let mut bytes = Vec::new();
@@ -215,8 +215,8 @@ pub(crate) fn read(mut file: File) -> Result<SnapshotContents, SnapshotError> {
     decode(&bytes)
 }
 
-/// Id of a snapshot, made from its content. Two snapshots with one id are the same bytes, so a transfer that was
-/// begun by one leader may be continued by another.
+/// Derives a snapshot id from the content. Snapshots with the same id are byte-identical, so a transfer started by one
+/// leader can be resumed by another.
 pub(crate) fn id(meta: &SnapshotMeta, body: &[u8]) -> String {
     let mut hasher = Sha256::new();
     hasher.update(codec::raft::encode_snapshot_meta(&SnapshotMeta {
@@ -264,7 +264,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<SnapshotContents, SnapshotError> {
     if Sha256::digest(content).as_slice() != digest {
         return Err(SnapshotError::Digest);
     }
-    let meta_len = usize::try_from(meta_len).expect("no longer than the bytes in memory");
+    let meta_len = usize::try_from(meta_len).expect("bounded by the length of the input");
     let (meta, body) = rest[..rest.len() - DIGEST_BYTES].split_at(meta_len);
     let meta = codec::raft::decode_snapshot_meta(meta).map_err(SnapshotError::Meta)?;
     Ok(SnapshotContents { meta, body: body.to_vec() })

@@ -1,4 +1,4 @@
-//! Facts about the disk that the rest of the node may ask for, at any time and from any thread.
+//! Status of the store and its disk, which can be queried at any time from any thread.
 
 use std::{
     fmt, io,
@@ -15,11 +15,11 @@ use tokio::sync::watch;
 
 use super::StoreOptions;
 
-/// Free space, in bytes, below which a member takes no log entries and makes no snapshots: a write that fails in the
-/// middle costs the store, and one that waits costs nothing.
+/// Free space, in bytes, below which a member accepts no log entries and writes no snapshots. A write that fails
+/// halfway poisons the store, whereas a delayed write is harmless.
 const WRITE_SPACE_MIN_BYTES: u64 = 8 << 20;
 
-/// Function that the writer thread calls with the time that each log sync took. It must not block.
+/// Callback that the writer thread invokes with the duration of each log sync. It must not block.
 #[derive(Clone)]
 pub struct FsyncObserver(pub Arc<dyn Fn(Duration) + Send + Sync>);
 
@@ -37,10 +37,10 @@ struct Shared {
     snapshot_every_bytes: u64,
     /// Bytes appended since the last snapshot.
     log_bytes: AtomicU64,
-    /// Index of the last entry that a majority has, as far as this store was told.
+    /// Raft commit index, as last reported to this store.
     committed: AtomicU64,
     poisoned: watch::Sender<Option<Arc<str>>>,
-    /// Nothing waits for room any more.
+    /// Set when the store is closing, to abort any wait for free disk space.
     closing: AtomicBool,
 }
 
@@ -68,7 +68,7 @@ impl StoreStatus {
         &self.shared.dir
     }
 
-    /// Size of the log and the snapshots, in bytes.
+    /// Total size of the data directory, including the log and the snapshots, in bytes.
     pub fn size_bytes(&self) -> io::Result<u64> {
         dir_size(&self.shared.dir)
     }
@@ -78,22 +78,22 @@ impl StoreStatus {
         free_bytes(&self.shared.dir)
     }
 
-    /// Whether there is room for new changes; asked before one is proposed. `false` below
-    /// `StoreOptions::free_space_min_bytes`, and when the free space is unknown: followers and Raft itself still need
-    /// to write, so the last bytes are not for new changes.
+    /// Whether there is enough free disk space to propose new changes. `false` below
+    /// `StoreOptions::free_space_min_bytes`, or if the free space is unknown: the remaining space is reserved for
+    /// replicated entries and Raft's own writes.
     pub fn has_free_space(&self) -> bool {
         self.free_bytes().is_ok_and(|free| free >= self.shared.free_space_min_bytes)
     }
 
-    /// Whether the disk has room for `bytes` that others have decided, beside the log's own needs. True if the free
-    /// space is unknown: the write itself will tell.
+    /// Whether the disk can take `bytes` of replicated entries or snapshot data and still keep the log's reserve.
+    /// `true` if the free space is unknown, since the write itself will then report any error.
     pub fn has_space_for(&self, bytes: u64) -> bool {
         let needed = WRITE_SPACE_MIN_BYTES.min(self.shared.free_space_min_bytes).saturating_add(bytes);
         self.free_bytes().map_or(true, |free| free >= needed)
     }
 
-    /// Marks the store as closing. Call it before the store is dropped, or a snapshot that waits for room keeps it
-    /// open.
+    /// Marks the store as closing. Call it before dropping the store; otherwise a snapshot that is waiting for disk
+    /// space keeps the store open.
     pub fn close(&self) {
         self.shared.closing.store(true, Ordering::Relaxed);
     }
@@ -102,19 +102,20 @@ impl StoreStatus {
         self.shared.closing.load(Ordering::Relaxed)
     }
 
-    /// Whether the log has grown by `StoreOptions::snapshot_every_bytes` since the last snapshot, so that it is time
-    /// for `raft.trigger().snapshot()`. openraft itself counts entries only.
+    /// Whether the log has grown by `StoreOptions::snapshot_every_bytes` since the last snapshot, so that
+    /// `raft.trigger().snapshot()` is due. openraft's own policy only counts entries.
     pub fn wants_snapshot(&self) -> bool {
         self.shared.log_bytes.load(Ordering::Relaxed) >= self.shared.snapshot_every_bytes
     }
 
-    /// Becomes `Some(why)` with the first read, write or sync that fails. From then on every operation fails, and the
-    /// store has to be opened anew: after a failed fsync nobody knows what the page cache still holds.
+    /// Watches for store failure. The value becomes `Some(reason)` at the first failed read, write or sync. From then
+    /// on every operation fails and the store must be reopened, because the page cache is unreliable after a failed
+    /// fsync.
     pub fn poisoned(&self) -> watch::Receiver<Option<Arc<str>>> {
         self.shared.poisoned.subscribe()
     }
 
-    /// Waits until the directory is unlocked: all parts of the store were dropped and written out.
+    /// Waits until the directory is unlocked, which happens after all parts of the store have been flushed and dropped.
     pub async fn closed(&self) {
         let mut closed = self.closed.clone();
         while closed.changed().await.is_ok() {}
@@ -135,7 +136,7 @@ impl StoreStatus {
         self.shared.poisoned.borrow().clone()
     }
 
-    /// Index of the last log entry that a majority of the voters has, as far as this store was told; 0 before the first.
+    /// Raft commit index, as last reported to this store; 0 until the first report.
     pub fn committed_index(&self) -> u64 {
         self.shared.committed.load(Ordering::Relaxed)
     }
@@ -152,7 +153,7 @@ impl StoreStatus {
         self.shared.log_bytes.load(Ordering::Relaxed)
     }
 
-    /// Subtracts `bytes` that a snapshot now covers from those appended since the last snapshot.
+    /// Subtracts `bytes` that a new snapshot covers from the count of bytes appended since the last snapshot.
     pub(crate) fn subtract_log_bytes(&self, bytes: u64) {
         self.shared.log_bytes.fetch_sub(bytes.min(self.log_bytes()), Ordering::Relaxed);
     }

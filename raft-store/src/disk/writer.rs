@@ -1,22 +1,21 @@
-//! The thread that writes: log, vote and mark, in the order they were asked for.
+//! The writer thread, which persists the log, the vote and the high-water mark in submission order.
 //!
-//! It drains its bounded queue, stages every append it found, syncs once, and only then
-//! acknowledges them all. After one error the store is poisoned: nothing is tried again, because a
-//! second fsync may succeed without having written what the first one failed on.
+//! It drains its bounded queue, batches all pending appends, syncs once, and only then acknowledges them (group
+//! commit). The first error poisons the store. Nothing is retried, because a second fsync may succeed without writing
+//! the data that the first one failed on.
 //!
-//! # The mark
+//! # The high-water mark
 //!
-//! sled can come back empty or shorter without an error. The mark, kept outside of it, says how far the
-//! log reached. Syncing it with every append would double the cost of a write, so it is
-//! - *written* to the page cache before each acknowledgement: exact whenever only the process died;
-//! - *synced* before a vote is saved, when a snapshot is installed, after `MARK_ENTRIES_MAX` entries or
-//!   `MARK_AGE_MAX`, and as soon as nothing has been asked for `MARK_IDLE`: after a power cut it lags by at
-//!   most that.
+//! sled can reopen empty or truncated without reporting an error. The mark, stored outside sled, records the last index
+//! that the log reached. Syncing it with every append would double the cost of a write, so it is
+//! - *written* to the page cache before each acknowledgement, which makes it exact after a process crash;
+//! - *synced* before a vote is saved, when a snapshot is installed, after `MARK_ENTRIES_MAX` entries or `MARK_AGE_MAX`,
+//!   and once the queue has been idle for `MARK_IDLE`. After a power failure it lags by at most these bounds.
 //!
-//! So a log that came back without entries the mark knows of is refused when it is opened, and never votes.
-//! Not seen is only this: a power cut together with a disk that lied about the tail of a burst, by less than the bounds
-//! above. An empty log is always seen, because its owner's name is in it. Truncation lowers the mark durably
-//! *before* it deletes, a purge does not change it (what was purged counts as present).
+//! A log that ends before the mark is rejected on open, so its node never votes. The only undetected loss is a power
+//! failure on a disk that falsely reported the tail of a burst as synced, within the bounds above. An emptied log is
+//! always detected, because its owner record is missing. Truncation durably lowers the mark *before* deleting entries;
+//! a purge does not change it (purged entries count as present).
 
 use std::{
     sync::{
@@ -40,18 +39,18 @@ use super::{
 };
 use crate::types::{LogId, Vote};
 
-/// Operations that wait for the writer; whoever comes later waits for a place.
+/// Maximum number of operations queued for the writer thread. Further callers wait for a permit.
 const QUEUE_MAX: usize = 64;
 const MARK_ENTRIES_MAX: u64 = 256;
 const MARK_AGE_MAX: Duration = Duration::from_millis(200);
 const MARK_IDLE: Duration = Duration::from_millis(5);
 
-/// The store is poisoned, for this reason. Raft stops, and the store has to be opened anew.
+/// The store is poisoned by an earlier failure, whose message this holds. Raft stops, and the store must be reopened.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("the store failed and accepts nothing any more: {0}")]
+#[error("the store failed and rejects all further operations: {0}")]
 pub(crate) struct PoisonedError(pub(crate) Arc<str>);
 
-/// Hands operations to the writer thread, which ends when the last handle is dropped.
+/// Handle that submits operations to the writer thread. The thread exits when the last handle is dropped.
 #[derive(Clone, Debug)]
 pub(crate) struct Writer {
     ops: SyncSender<QueueItem>,
@@ -59,33 +58,33 @@ pub(crate) struct Writer {
     state: Arc<WriterState>,
 }
 
-/// What both sides look at.
+/// State shared between the writer thread and its handles.
 #[derive(Debug)]
 pub(crate) struct WriterState {
     view: Mutex<LogView>,
-    /// Entries below this index may be deleted: a durable snapshot, and the one before it, have them.
+    /// Log entries below this index may be deleted: durable snapshots cover them, including the fallback snapshot.
     purge_limit: watch::Sender<u64>,
     wake_queued: AtomicBool,
     pub(crate) status: StoreStatus,
 }
 
-/// The log as Raft sees it. All of it is durable, but for `purged` and `committed`, which need not be.
+/// The log state as Raft sees it. Every field is durable except `purged` and `committed`, which need not be.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LogView {
-    /// Entries up to here are hidden. They are deleted when `floor` allows it: openraft purges what an
-    /// incoming snapshot covers while that snapshot is still being written, and a crash at that
-    /// moment must not find the one gone and the other incomplete.
+    /// Entries up to this id are hidden from readers, and are deleted once `purge_limit` allows it. openraft purges the
+    /// entries that an incoming snapshot covers while that snapshot is still being written, and a crash at that moment
+    /// must not leave the entries deleted and the snapshot incomplete.
     pub(crate) purged: Option<LogId>,
-    /// Entries up to here are gone.
+    /// Entries up to this id have been deleted from disk.
     pub(crate) deleted: Option<LogId>,
-    /// The last entry that is there, hidden or not.
+    /// The last entry on disk, even if it is hidden by `purged`.
     pub(crate) last: Option<LogId>,
     pub(crate) vote: Option<Vote>,
     pub(crate) committed: Option<LogId>,
 }
 
 impl LogView {
-    /// The last entry that is or was there.
+    /// The id of the last log entry, including purged entries.
     pub(crate) fn end(&self) -> Option<LogId> {
         let Self { purged, last, .. } = *self;
         last.filter(|last| purged.is_none_or(|purged| purged.index < last.index)).or(purged)
@@ -98,7 +97,7 @@ pub(crate) enum WriteOp {
         entries: Vec<(u64, Vec<u8>)>,
         last: LogId,
     },
-    /// Deletes from this index on.
+    /// Deletes all entries from index `since` on.
     Truncate {
         since: u64,
     },
@@ -116,11 +115,11 @@ enum QueueItem {
         done: oneshot::Sender<Result<(), PoisonedError>>,
         _permit: OwnedSemaphorePermit,
     },
-    /// `purged`, `committed` or `floor` has changed.
+    /// Signals that `purged`, `committed` or `purge_limit` has changed.
     Wake,
 }
 
-/// What the thread owns.
+/// The files and records that the writer thread owns.
 pub(super) struct WriterResources {
     pub(super) engine: EngineWriter,
     pub(super) node: AbFile<NodeRecord>,
@@ -128,7 +127,7 @@ pub(super) struct WriterResources {
     pub(super) mark: AbFile<MarkRecord>,
     pub(super) mark_record: MarkRecord,
     pub(super) on_fsync: Option<FsyncObserver>,
-    /// Last: unlocked after everything above was dropped.
+    /// Declared last, so that the directory is unlocked only after all other fields are dropped.
     pub(super) _lock: Arc<DirLock>,
 }
 
@@ -136,11 +135,11 @@ struct WriterThread {
     resources: WriterResources,
     state: Arc<WriterState>,
     entries_since_mark_sync: u64,
-    /// Since when the mark on disk is behind; `None` when it is not.
+    /// When the high-water mark first had unsynced changes; `None` if it is in sync.
     mark_dirty_since: Option<Instant>,
 }
 
-/// Appends of one cycle that wait for their common sync.
+/// Pending appends that are written and synced together.
 #[derive(Default)]
 struct AppendBatch {
     entries: Vec<(u64, Vec<u8>)>,
@@ -150,9 +149,9 @@ struct AppendBatch {
 
 #[derive(Debug, thiserror::Error)]
 enum WriteError {
-    #[error("write the log: {0}")]
+    #[error("failed to write the log: {0}")]
     Log(#[from] EngineError),
-    #[error("write a record: {0}")]
+    #[error("failed to write the vote or the high-water mark: {0}")]
     Slot(#[from] SlotError),
 }
 
@@ -165,7 +164,7 @@ impl Writer {
         limit: u64,
         status: StoreStatus,
     ) -> std::io::Result<Self> {
-        // One place more than permits, for the one `Wake` that may be queued.
+        // The channel has one more slot than there are permits, for the single `Wake` that may be queued.
         let (ops, queue) = sync_channel(QUEUE_MAX + 1);
         let state = Arc::new(WriterState {
             view: Mutex::new(view),
@@ -191,25 +190,25 @@ impl Writer {
         self.state.clone()
     }
 
-    /// Returns when the operation is durable.
+    /// Submits an operation and waits until it is durable.
     pub(crate) async fn write(&self, op: WriteOp) -> Result<(), PoisonedError> {
-        let permit = self.permits.clone().acquire_owned().await.expect("never closed");
+        let permit = self.permits.clone().acquire_owned().await.expect("the semaphore is never closed");
         let (done, result) = oneshot::channel();
         match self.ops.try_send(QueueItem::Op { op, done, _permit: permit }) {
             Ok(()) => result.await.unwrap_or_else(|_| Err(self.state.writer_died())),
-            Err(TrySendError::Full(_)) => unreachable!("as many places as permits"),
+            Err(TrySendError::Full(_)) => unreachable!("the channel has a slot for every permit"),
             Err(TrySendError::Disconnected(_)) => Err(self.state.writer_died()),
         }
     }
 
-    /// Hides entries now, and deletes them when a snapshot allows it.
+    /// Hides the entries up to `upto` immediately, and deletes them once a durable snapshot covers them.
     pub(crate) fn purge(&self, upto: LogId) {
         self.state.view().purged = Some(upto);
         self.wake();
     }
 
-    /// Not synced on its own: a power cut may bring an older one back, which only means that fewer
-    /// entries are applied again before a leader is found.
+    /// Saves the commit index without a sync of its own. A power failure may restore an older value, which only means
+    /// that fewer entries are replayed before a leader is found.
     pub(crate) fn save_committed(&self, committed: Option<LogId>) {
         self.state.view().committed = committed;
         self.state.status.set_committed_index(committed.map_or(0, |last| last.index));
@@ -225,11 +224,11 @@ impl Writer {
         self.wake();
     }
 
-    /// Returns when the log may go on after `purged` though the entries before it are not there.
+    /// Waits until a durable snapshot covers `purged`, so that the log may continue after it without the earlier entries.
     pub(crate) async fn wait_until_purgeable(&self, purged: &LogId) -> Result<(), PoisonedError> {
         let mut limit = self.state.purge_limit.subscribe();
         let mut poisoned = self.state.status.poisoned();
-        // Both arms only look at watches, so the one that is dropped has lost nothing.
+        // Cancel-safe: both arms only wait on watch channels.
         tokio::select! {
             _ = limit.wait_for(|limit| *limit > purged.index) => Ok(()),
             _ = poisoned.wait_for(Option::is_some) => self.state.check(),
@@ -238,14 +237,14 @@ impl Writer {
 
     fn wake(&self) {
         if !self.state.wake_queued.swap(true, Ordering::AcqRel) {
-            // A thread that is gone needs no waking.
+            // If the thread has exited, there is nothing to wake.
             let _closed = self.ops.try_send(QueueItem::Wake);
         }
     }
 }
 
 impl WriterState {
-    /// Never held across anything that waits.
+    /// Locks the log view. The guard must not be held across an await or a blocking call.
     pub(crate) fn view(&self) -> MutexGuard<'_, LogView> {
         self.view.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -259,7 +258,7 @@ impl WriterState {
     }
 
     fn writer_died(&self) -> PoisonedError {
-        self.poison(&"the thread that writes the log has died")
+        self.poison(&"the log writer thread exited unexpectedly")
     }
 }
 
@@ -278,7 +277,7 @@ impl WriterThread {
                 Err(RecvTimeoutError::Disconnected) => break,
             }
         }
-        // After an orderly end both slots are up to date.
+        // On a clean shutdown, bring both slots of the mark up to date.
         self.run_or_poison(|thread| Ok(thread.resources.mark.save_both(&thread.resources.mark_record)?))
             .unwrap_or_default();
     }
@@ -288,10 +287,10 @@ impl WriterThread {
         let mut permits = Vec::new();
         for queued in queued {
             let QueueItem::Op { op, done, _permit: permit } = queued else {
-                // Reset before the state is read: whoever changes it from now on queues another one.
+                // Reset the flag before reading the state, so that any later change queues another `Wake`.
                 self.state.wake_queued.store(false, Ordering::Release);
                 self.append(std::mem::take(&mut staged));
-                // In its turn: the append behind it may go on where the purge ends.
+                // Purge in queue order: the next append may start right after the purged range.
                 self.run_or_poison(Self::purge).unwrap_or_default();
                 continue;
             };
@@ -327,7 +326,7 @@ impl WriterThread {
         })
     }
 
-    /// However many there are: one batch, one sync, one answer.
+    /// Writes all pending appends with one sled batch and one sync, and sends each caller the same result.
     fn append(&mut self, AppendBatch { entries, last, acks }: AppendBatch) {
         let Some(last) = last else { return };
         let result = self.run_or_poison(|thread| {
@@ -346,7 +345,7 @@ impl WriterThread {
     fn truncate(&mut self, since: u64) -> Result<(), WriteError> {
         let mark = &mut self.resources.mark_record;
         mark.last = mark.last.and_then(|last| Some(last.min(since.checked_sub(1)?)));
-        // In both slots: the older one would still ask for what is deleted next.
+        // Lower the mark in both slots: the older slot would still require the entries that are about to be deleted.
         self.resources.mark.save_both(&self.resources.mark_record)?;
         self.clear_mark_dirty();
         self.resources.engine.truncate(since)?;
@@ -358,7 +357,8 @@ impl WriterThread {
         Ok(())
     }
 
-    /// The mark first: whoever hears of the vote hears it from a node that knows how much it has acknowledged.
+    /// Saves the vote. The high-water mark is synced first, so that a node never votes without a durable record of what
+    /// it has acknowledged.
     fn save_vote(&mut self, vote: &Vote) -> Result<(), WriteError> {
         if self.mark_dirty_since.is_some() {
             self.sync_mark()?;
@@ -375,7 +375,7 @@ impl WriterThread {
         self.sync_mark()
     }
 
-    /// Deletes what is hidden, as far as `floor` allows.
+    /// Deletes the entries that Raft has purged, as far as `purge_limit` allows.
     fn purge(&mut self) -> Result<(), WriteError> {
         let LogView { purged, deleted, .. } = self.state.view().clone();
         let Some(requested) = purged else { return Ok(()) };
@@ -387,7 +387,7 @@ impl WriterThread {
             true => Some(requested),
             false => self.resources.engine.reader().log_id(allowed)?,
         };
-        // A log that begins above the floor has nothing to delete below it.
+        // If the log starts above the purge limit, there is nothing to delete.
         let Some(upto) = upto else { return Ok(()) };
         self.resources.engine.purge(&upto)?;
         let mut view = self.state.view();
@@ -396,7 +396,7 @@ impl WriterThread {
         Ok(())
     }
 
-    /// Updates the mark, and syncs it when that is due. This runs after the acknowledgements, so nobody waits for it.
+    /// Updates the high-water mark, and syncs it when due. Runs after the acknowledgements, so it does not delay them.
     fn update_mark(&mut self) -> Result<(), WriteError> {
         let committed = self.state.view().committed;
         let before = self.resources.mark_record.committed.clone();
@@ -439,17 +439,17 @@ impl WriterThread {
 }
 
 impl Drop for WriterThread {
-    /// Also runs when sled panics: nobody may wait for a thread that is gone.
+    /// Poisons the store if the thread panics (in sled, for example), so that no caller waits for it forever.
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.state.poison(&"the thread that writes the log panicked");
+            self.state.poison(&"the log writer thread panicked");
         }
     }
 }
 
 fn acknowledge(acks: impl IntoIterator<Item = AckSender>, result: &Result<(), PoisonedError>) {
     for ack in acks {
-        // Whoever no longer waits has lost interest, not data.
+        // The caller may have stopped waiting, which does not affect the write.
         let _closed = ack.send(result.clone());
     }
 }

@@ -1,6 +1,6 @@
-//! Certificates that the fleet orders: the authority it asks (RFC 8555), its account there, and the orders under way.
+//! ACME state (RFC 8555): the ACME server, the fleet's account on it, and the orders in progress.
 //!
-//! Everything is here that another leader needs to go on with an order where the last one stopped.
+//! It includes everything that a new leader needs to resume an order where the previous leader stopped.
 
 use std::sync::Arc;
 
@@ -10,48 +10,49 @@ use serde::{Deserialize, Serialize};
 use super::{ApplyResult, Blob, Fleet, LogPosition, Origin, Timestamp};
 use crate::{Rejection, Reply};
 
-/// The authority that certificates are ordered from.
+/// The ACME server that certificates are ordered from.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Issuer {
     pub settings: Acme,
-    /// Account there with its key, sealed; empty = there is none yet.
+    /// The ACME account and its key, encrypted with the cluster's data key; empty if there is no account yet.
     #[serde(default, skip_serializing_if = "Blob::is_empty")]
     pub account: Blob,
 }
 
-/// What becomes of the next certificate for a host.
+/// The state of issuing the next certificate for a host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Order {
-    /// `None`: no order is under way.
+    /// The ACME order in progress, if any.
     pub open: Option<OpenOrder>,
-    /// Orders in a row that the authority has refused.
+    /// Number of consecutive orders that have failed.
     pub failures: u32,
-    /// Why there is no certificate yet, in the words of the authority if it was that; empty = nothing has failed.
+    /// Why the last attempt failed, including the ACME server's error if there was one; empty if nothing has failed.
     pub problem: String,
-    /// Time on the fleet's clock before which nothing is tried again.
+    /// Earliest time for the next attempt, on the fleet's monotonic clock.
     pub not_before: Timestamp,
-    /// Somebody wants a new certificate although the one before is good.
+    /// Whether a renewal was requested even though the current certificate is still valid.
     pub is_asked_for: bool,
-    /// When the first attempt failed, on the fleet's clock. From then on, apps serve their other hosts without this one.
+    /// When the first attempt failed, on the fleet's monotonic clock. From then on, apps serve their other hosts
+    /// without waiting for this one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub first_failed_at: Option<Timestamp>,
 }
 
-/// An order that the authority knows.
+/// An order that has been created on the ACME server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct OpenOrder {
     pub url: String,
-    /// PEM of the private key that the certificate will be for, sealed.
+    /// The private key for the new certificate in PEM, encrypted with the cluster's data key.
     pub key: Blob,
-    /// `None`: the authority believes already that the host is ours.
+    /// The challenge to respond to; `None` if the ACME server already has a valid authorization for the host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proof: Option<Challenge>,
 }
 
-/// What every node shows to an authority that asks whether a host is ours. It is no secret: whoever asks is told.
+/// An ACME challenge with the response that every node serves for it. It is not secret: any client can fetch it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Challenge {
@@ -61,19 +62,19 @@ pub struct Challenge {
     pub answer: String,
 }
 
-/// A change of what is ordered, and of whom.
+/// A change to the ACME state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum OrderChange {
-    /// Names the authority. If it is another one than before, orders begin anew there.
+    /// Sets the ACME server. If it differs from the previous one, open orders are restarted on the new server.
     Issuer {
         settings: Acme,
     },
-    /// Names another CA, and has all certificates of the one before ordered again.
+    /// Switches to another ACME server, and renews all certificates that the previous one issued.
     SwitchIssuer {
         settings: Acme,
     },
-    /// Keeps the account with the authority; empty = the authority does not know it any more, nor its orders.
+    /// Stores the ACME account. Empty means that the server no longer recognizes the account or its orders.
     Account {
         account: Blob,
     },
@@ -81,7 +82,7 @@ pub enum OrderChange {
         host: String,
         order: OpenOrder,
     },
-    /// Something came in between. `ends`: the order is over, and the next attempt is another one.
+    /// Records a failed attempt. If `ends` is set, the order is abandoned and the next attempt creates a new one.
     Fail {
         host: String,
         problem: String,
@@ -95,11 +96,11 @@ pub enum OrderChange {
         not_before: Timestamp,
         ends: bool,
     },
-    /// Somebody wants a new certificate now.
+    /// Requests an immediate renewal.
     Ask {
         host: String,
     },
-    /// Nobody needs the certificate any more.
+    /// Removes the order state of a host that no longer needs a certificate.
     Forget {
         host: String,
     },
@@ -127,7 +128,7 @@ impl Fleet {
                 let existing =
                     self.orders.get(host).map(|existing| Order::clone(existing)).unwrap_or_default();
                 if existing.open.is_some() {
-                    return Err(stale(&format!("a certificate for {host} is ordered already")));
+                    return Err(stale(&format!("an order for {host} is already in progress")));
                 }
                 self.orders.insert(host.clone(), Arc::new(Order { open: Some(order.clone()), ..existing }));
             }
@@ -162,7 +163,7 @@ impl Fleet {
         Ok(Reply::Done)
     }
 
-    /// Orders belong to the account that they were made with.
+    /// Drops all open orders, because they belong to the account that created them.
     fn abandon_open_orders(&mut self) {
         let orders: Vec<_> = self.orders.iter().map(|(host, order)| (host.clone(), order.clone())).collect();
         for (host, order) in orders {
@@ -182,7 +183,7 @@ impl Fleet {
         let account = before.as_ref().filter(is_same_account).map(|before| before.account.clone());
         let orders: Vec<_> = self.orders.iter().map(|(host, order)| (host.clone(), order.clone())).collect();
         for (host, order) in orders {
-            // What another authority has said is of no use, and what has failed may go now.
+            // Orders of another account are useless, and failed orders may be retried immediately.
             let open = order.open.clone().filter(|_| account.is_some());
             let order = Order { open, is_asked_for: order.is_asked_for, ..Order::default() };
             self.orders.insert(host, Arc::new(order));
@@ -240,14 +241,14 @@ mod tests {
         order(&mut fleet, begin("two")).unwrap_err();
         order(&mut fleet, fail(false)).unwrap();
         let decoded = codec::decode_fleet(&codec::encode_fleet(&fleet)).unwrap();
-        assert_eq!(decoded, fleet, "a snapshot has it");
+        assert_eq!(decoded, fleet, "snapshot round trip");
         let existing = &fleet.orders["shop.example"];
         assert_eq!((existing.open.as_ref().unwrap().url.as_str(), existing.failures), ("one", 0));
         order(&mut fleet, fail(true)).unwrap();
         let count_events = |fleet: &Fleet| {
             fleet.events.iter().filter(|event| event.message.contains("no such host")).count()
         };
-        assert_eq!(count_events(&fleet), 1, "the same problem is told once");
+        assert_eq!(count_events(&fleet), 1, "a repeated error is recorded once");
         order(&mut fleet, begin("two")).unwrap();
         let certificate = Certificate {
             chain: String::new(),
@@ -256,7 +257,7 @@ mod tests {
             since: Timestamp(0),
         };
         write(&mut fleet, CertificateChange::Put { name: "shop.example".to_owned(), certificate }).unwrap();
-        assert!(fleet.orders.is_empty(), "the certificate is there");
+        assert!(fleet.orders.is_empty(), "storing the certificate removes the order");
         assert_eq!(fleet.certificates["shop.example"].since, Timestamp(9));
     }
 
@@ -296,7 +297,7 @@ mod tests {
             let has_account = !fleet.issuer.as_ref().unwrap().account.is_empty();
             (has_account, order.open.is_some(), order.not_before)
         };
-        assert_eq!(state(&fleet), (true, true, Timestamp(0)), "it is tried again at once");
+        assert_eq!(state(&fleet), (true, true, Timestamp(0)), "the order is retried immediately");
         settings.directory = "https://two.example/dir".to_owned();
         order(&mut fleet, OrderChange::Issuer { settings }).unwrap();
         assert_eq!(state(&fleet), (false, false, Timestamp(0)));

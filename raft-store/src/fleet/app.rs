@@ -1,7 +1,7 @@
-//! Apps and their generations: what a user asks for, and what became of it.
+//! Apps and their generations: the specs that users apply, and the state of each.
 //!
-//! A change is judged as a whole before the first field is written, so a refusal leaves nothing behind.
-//! How a generation comes to serve is the rollout's matter.
+//! A change is fully validated before any field is written, so a rejection has no side effects. The `rollout` module
+//! decides how a generation starts serving.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -17,38 +17,39 @@ use super::{
 };
 use crate::{AppChanged, ApplyApp, Outcome, Rejection, Reply, RestoreApp};
 
-/// An app as its user wants it, and how far the fleet is with that.
+/// An app: its latest spec, its serving generation and its version history.
 #[derive(Clone, Debug, PartialEq)]
 pub struct App {
-    /// The spec that the user asked for last, whether it serves yet or not.
+    /// The most recently applied spec, whether or not it is serving yet.
     pub spec: Arc<AppSpec>,
-    /// Number of accepted changes of this app, from 1; `--if-version` compares it.
+    /// Number of accepted changes to this app, starting at 1; `--if-version` is compared with it.
     pub version: u64,
-    /// The generation made from `spec`.
+    /// The latest generation, created from `spec`.
     pub wanted: GenerationId,
     /// The generation that last completed a rollout; `None` until the first one has.
     pub serving: Option<GenerationId>,
-    /// Past versions, oldest first and at most `HISTORY_MAX`, the wanted one included.
+    /// Version history, oldest first, including the latest version. At most `HISTORY_MAX` entries.
     pub history: VecDeque<HistoryEntry>,
-    /// Whether the app was deleted: it disappears when its last assignment is gone.
+    /// Whether the app is marked as deleted. It is removed together with its last assignment.
     pub deleted: bool,
     /// Number of replicas that overrides the one in the spec.
     pub scale: Option<Scale>,
-    /// What people have decided about targets, by the target as the spec has it, or by an address behind its name.
+    /// Drain and weight overrides set by operators, keyed by the target as written in the spec or by an address that it
+    /// resolves to.
     pub targets: BTreeMap<String, TargetSetting>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct HistoryEntry {
     pub version: u64,
-    /// The generation made for this version; 0 if the version came back from a backup and was never a generation of
-    /// this cluster.
+    /// The generation created for this version; 0 if the version was restored from a backup and never was a generation
+    /// in this cluster.
     pub generation: GenerationId,
     pub spec: Arc<AppSpec>,
-    /// Time of day of the change, since the Unix epoch.
+    /// Wall-clock time of the change, since the Unix epoch.
     pub time: Timestamp,
     pub cause: Cause,
-    /// How the rollout of this version ended; `None` while it is under way.
+    /// How the rollout of this version ended; `None` while it is in progress.
     pub outcome: Option<RolloutState>,
 }
 
@@ -58,42 +59,42 @@ pub enum Cause {
     RolledBackTo { version: u64 },
 }
 
-/// One version of an app's spec as nodes run it. Only its state ever changes: a change of the app makes a new
+/// One version of an app's spec as nodes run it. It is immutable except for `state`: changing the app creates a new
 /// generation.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Generation {
     pub spec: Arc<AppSpec>,
-    /// SHA-256 of the spec's canonical form. Nodes report it, so "serves generation 7" can be checked.
+    /// SHA-256 of the spec's canonical form. Nodes report it, so the leader can verify which spec they run for this
+    /// generation.
     pub digest: [u8; 32],
     pub state: GenerationState,
 }
 
-/// How far a generation is in its life. Only moves up.
+/// Lifecycle state of a generation. It only advances, in declaration order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum GenerationState {
-    /// The rollout has not completed. After being superseded the generation may still serve on the nodes that had
-    /// shifted to it.
+    /// The rollout has not completed. A superseded generation may still serve on the nodes that had shifted traffic to it.
     Staged,
     /// The app serves this generation.
     Serving,
-    /// The generation is leaving its nodes.
+    /// The generation is being drained from its nodes.
     Draining,
-    /// The generation is on no node any more.
+    /// The generation is no longer on any node.
     Retired,
-    /// The rollout failed or was turned back.
+    /// The rollout failed or was rolled back.
     Failed,
 }
 
-/// One app of a change that is being judged.
+/// A proposed change to one app, pending validation.
 struct Proposal {
     spec: Arc<AppSpec>,
     digest: [u8; 32],
     if_version: Option<u64>,
     placed: BTreeSet<NodeId>,
     cause: Cause,
-    /// Version of an app that the fleet does not know yet.
+    /// Initial version number, used if the app does not exist yet.
     version: u64,
-    /// Earlier versions of an app that the fleet does not know yet, oldest first.
+    /// Initial version history, oldest first, used if the app does not exist yet.
     past: Vec<HistoryEntry>,
     /// Whether the spec comes from a backup, so that its reserved ports take precedence over its current ones.
     is_restored: bool,
@@ -120,7 +121,7 @@ impl Fleet {
         !app.deleted && wanted.is_ok_and(|wanted| wanted.state == GenerationState::Failed)
     }
 
-    /// The generation that describes the app now: the wanted one, or the serving one if the last apply failed.
+    /// The generation currently in effect: the latest one, or the serving one if the last apply failed.
     pub fn current_generation(&self, app: &App) -> GenerationId {
         app.serving
             .filter(|serving| *serving != app.wanted && self.has_failed_apply(app))
@@ -133,7 +134,7 @@ impl Fleet {
         current.map_or(&app.spec, |current| &current.spec)
     }
 
-    /// The specs that nodes may have to start: the wanted one, and the serving one if that is another.
+    /// The specs that nodes may have to start: the latest one, and the serving one if it differs.
     pub fn specs_in_use<'a>(&'a self, app: &'a App) -> impl Iterator<Item = &'a Arc<AppSpec>> {
         let serving = app.serving.filter(|serving| *serving != app.wanted);
         let serving = serving.and_then(|serving| self.generation(&app.spec.name, serving).ok());
@@ -208,7 +209,7 @@ impl Fleet {
         Ok(Reply::Apps { apps: vec![changed] })
     }
 
-    /// Applies changes of apps, all or none: nothing is written before every app has passed.
+    /// Applies changes to apps atomically: nothing is written until every proposal has been validated.
     fn apply_proposals(&mut self, at: LogPosition, proposals: Vec<Proposal>) -> ApplyResult {
         let mut names = BTreeSet::new();
         let mut created = 0;
@@ -223,7 +224,7 @@ impl Fleet {
         if self.apps.len() + created > APPS_MAX && created > 0 {
             return Err(Rejection::TooManyApps { max: APPS_MAX });
         }
-        // A restore brings back what a team had, even above a quota that was lowered.
+        // Restored apps are exempt, so a team gets its apps back even if its quota has since been lowered.
         self.check_app_quotas(proposals.iter().filter(|one| !one.is_restored).map(|one| &*one.spec))?;
         let mut claims = PortClaims::default();
         let changes = || proposals.iter().filter(|proposal| !self.is_unchanged(proposal));
@@ -256,8 +257,8 @@ impl Fleet {
         Ok(Reply::Apps { apps: apps.collect() })
     }
 
-    /// Whether a proposal asks for the spec that is wanted already, which changes nothing. Asking again for a spec
-    /// whose rollout has failed is another attempt; a rollout that is paused is resumed, not applied again.
+    /// Whether the proposal repeats the app's latest spec and is therefore a no-op. Reapplying a spec whose rollout
+    /// failed starts a new attempt; a paused rollout must be resumed instead of reapplied.
     fn is_unchanged(&self, proposal: &Proposal) -> bool {
         let Some(app) = self.apps.get(&proposal.spec.name).filter(|app| !app.deleted) else { return false };
         let key = (proposal.spec.name.clone(), app.wanted);
@@ -369,7 +370,7 @@ impl Fleet {
         live.ok_or_else(|| Rejection::NoSuchApp { app: app.clone() })
     }
 
-    /// Checks the version that a user expects an app to have. A deleted app is at version 0, like one that never
+    /// Checks that an app is at the version the user expects. A deleted app counts as version 0, like one that never
     /// existed.
     pub(super) fn check_version(&self, app: &AppName, if_version: Option<u64>) -> Result<(), Rejection> {
         let actual = self.live_app(app).map_or(0, |record| record.version);
@@ -385,7 +386,7 @@ impl Fleet {
         self.generations_of(app).map(|(generation, _)| generation).collect()
     }
 
-    /// Raises the state of a generation, never lowers it, so what has failed stays failed.
+    /// Advances a generation's state. It never moves backwards, so a failed generation stays failed.
     pub(super) fn set_generation_state(
         &mut self,
         app: &AppName,
@@ -399,7 +400,7 @@ impl Fleet {
         }
     }
 
-    /// Records in the history how the rollout to the wanted generation ended.
+    /// Records in the history how the rollout of the latest generation ended.
     pub(super) fn record_outcome(&mut self, app: &AppName, outcome: RolloutState) {
         let Some(record) = self.apps.get_mut(app) else { return };
         if record.history.back().is_some_and(|last| last.outcome.is_none()) {
@@ -410,8 +411,8 @@ impl Fleet {
         }
     }
 
-    /// Retires generations that are on no node any more, and forgets those that nothing refers to; a
-    /// deleted app goes with its last assignment.
+    /// Retires an app's generations that are no longer on any node, and removes unreferenced ones. A deleted app is
+    /// removed once it has no assignments left.
     pub(super) fn collect_garbage(&mut self, at: LogPosition, app: &AppName) {
         let Some(record) = self.apps.get(app).cloned() else { return };
         let assigned: BTreeSet<GenerationId> = self
@@ -445,13 +446,13 @@ impl Fleet {
     }
 }
 
-/// SHA-256 of a spec's canonical form, by which its generation is recognised.
+/// SHA-256 of a spec's canonical form, which identifies the content of a generation.
 pub fn spec_digest(spec: &AppSpec) -> [u8; 32] {
     Sha256::digest(spec.to_json()).into()
 }
 
 impl App {
-    /// The version with this number; `None` means the one before the wanted version.
+    /// Looks up a version in the history; `None` selects the version before the latest.
     pub fn find_version(&self, version: Option<u64>) -> Option<&HistoryEntry> {
         match version {
             Some(version) => self.history.iter().find(|entry| entry.version == version),
@@ -459,8 +460,8 @@ impl App {
         }
     }
 
-    /// The newest version before the wanted one whose rollout completed. If there is none, the newest one that was
-    /// replaced while it was still rolling out: it may have been good, too.
+    /// The newest version before the latest whose rollout completed. If there is none, falls back to the newest one
+    /// that was superseded during its rollout, since it may also have been good.
     pub fn last_completed(&self) -> Option<&HistoryEntry> {
         let ended =
             |outcome| self.history.iter().rev().skip(1).find(move |entry| entry.outcome == Some(outcome));
@@ -476,7 +477,8 @@ impl Proposal {
     }
 }
 
-/// Checks the earlier versions of a restored app: they must have ended, be in order, and come before `version`.
+/// Validates the history of a restored app: all rollouts must have finished, and the versions must be ascending and
+/// below `version`.
 fn check_restored_history(app: &AppName, version: u64, history: &[HistoryEntry]) -> Result<(), Rejection> {
     let has_ended = |entry: &HistoryEntry| {
         let is_finished = entry.outcome.is_some_and(RolloutState::is_finished);

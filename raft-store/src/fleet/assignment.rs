@@ -1,17 +1,16 @@
-//! What each node is asked to do with each generation.
+//! Assignments: the desired state of each generation on each node.
 //!
-//! `Desired` only moves up, per node and generation, and so does the share that a serving generation
-//! is asked to take. Which generation takes an app's traffic on a node follows from that alone: **of
-//! the generations that the node is asked to serve, the newest takes its share and the oldest the
-//! rest**. So a shift asks for the new generation, share by share, and leaves the old one, still asked
-//! to serve, warm behind it; a rollback asks the node to drain the new one, which is one commit and
-//! needs nothing to be made ready; and when the rollout completes the old one drains. The oldest is
-//! the one that completed last, so what a superseded rollout left in between gets nothing once its
-//! successor has begun to shift.
+//! Per node and generation, `Desired` only advances, and the traffic share of a serving generation only increases. That
+//! alone determines how a node splits an app's traffic: **among the generations in state `Serve`, the newest takes its
+//! share and the oldest takes the rest**. A traffic shift therefore raises the new generation's share step by step,
+//! while the old one stays in `Serve` and warm. A rollback sets the new generation to `Drain`, which takes one commit
+//! and no preparation. When the rollout completes, the old generation drains. The oldest is the one whose rollout
+//! completed last, so generations left in between by superseded rollouts get no traffic once their successor starts
+//! shifting.
 //!
-//! One thing goes back: a node that gives up the generation that the app serves, and shall have it again
-//! before its ports have closed, is asked to serve it anew. Nothing was lost until then, so there is nothing to
-//! wait for. Likewise, a node that left an unfinished rollout may join it again, and then prepares its generation.
+//! There is one exception. If a node is draining the app's serving generation and is placed again before its ports have
+//! closed, the assignment returns to `Serve`: nothing has been torn down yet, so there is nothing to wait for.
+//! Likewise, a node that left an unfinished rollout may rejoin it, and then prepares its generation again.
 
 use std::sync::Arc;
 
@@ -21,42 +20,41 @@ use imbl::OrdMap;
 use super::{Fleet, GenerationId, GenerationState, LogPosition, NodeId, Timestamp};
 use crate::Rejection;
 
-/// What a node is asked to do with a generation.
+/// The desired state of a generation on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Desired {
-    /// Bind, resolve, connect, check; take no traffic.
+    /// Bind listeners, resolve targets, connect and run health checks, but take no traffic.
     Prepare,
-    /// Take the app's traffic, unless a newer generation is asked to.
+    /// Take the app's traffic, except for the share of a newer generation that is also serving.
     Serve,
-    /// Take nothing new, finish what is there.
+    /// Accept no new traffic, and let open sessions finish.
     Drain,
-    /// Give up what is left, and the ports.
+    /// Close the remaining sessions and release the ports.
     Remove,
 }
 
-/// What one node is asked to do with one generation.
+/// The desired state, traffic share and ports of one generation on one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Assignment {
-    /// What the node is asked to do. Only moves up, until the node is placed again.
+    /// The desired state. It only advances, unless the generation is placed on the node again.
     pub desired: Desired,
-    /// The share of the app's traffic on the node that the generation is asked to take once it serves, 1 to 100
-    /// percent. Only moves up.
+    /// The generation's share of the app's traffic on the node once it serves, 1 to 100 percent. It only increases.
     pub percent: u8,
-    /// The real port of each entry of `spec.listen`, in its order.
+    /// The actual port of each entry of `spec.listen`, in the same order.
     pub ports: Vec<u16>,
-    /// Log index at which `desired`, `percent` or `ports` last changed: a report from before says nothing about it.
+    /// Log index at which `desired`, `percent` or `ports` last changed. Node reports from before this index are stale.
     pub index: u64,
-    /// When `desired` last changed. The spec's `drain` counts from here.
+    /// When `desired` last changed. The spec's `drain` timeout is measured from this time.
     pub since: Timestamp,
 }
 
-/// The generations that take an app's new traffic on a node.
+/// How an app's new traffic on a node is split between generations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Traffic {
     pub newest: GenerationId,
-    /// The share that the newest takes, 1 to 100 percent; 100 when there is no other.
+    /// The share of `newest`, 1 to 100 percent; 100 if no other generation is serving.
     pub percent: u8,
-    /// The generation that takes the rest; `None` when the newest takes everything.
+    /// The generation that takes the remaining traffic; `None` if `newest` takes all of it.
     pub rest: Option<GenerationId>,
 }
 
@@ -72,8 +70,8 @@ impl Traffic {
     }
 }
 
-/// How a node shares an app's new traffic among the generations that `can` take any. `of_node` is everything that the
-/// node is asked to do.
+/// Computes how a node splits an app's new traffic among the generations for which `is_eligible` is true.
+/// `node_assignments` holds all assignments of that node.
 pub fn traffic(
     node_assignments: &OrdMap<(AppName, GenerationId), Arc<Assignment>>,
     app: &AppName,
@@ -101,7 +99,7 @@ impl Fleet {
         traffic(self.assignments.get(&node)?, app, |_| true)
     }
 
-    /// What a node is asked to do with each generation of an app, oldest first.
+    /// A node's assignment for each generation of an app, oldest first.
     pub fn assignments_of<'a>(
         &'a self,
         node: NodeId,
@@ -130,8 +128,8 @@ impl Fleet {
             .map(|(node, _)| *node)
     }
 
-    /// Asks a node to drain or remove a generation, as the coordinator decided: the generation is done with, or the
-    /// node gives the app back and so leaves the rollout it may be part of.
+    /// Sets a generation to `Drain` or `Remove` on a node, as the coordinator decided. Either the generation is
+    /// obsolete, or the app is moving off the node, which then leaves any rollout that it is part of.
     pub(super) fn assign(
         &mut self,
         at: LogPosition,
@@ -156,7 +154,7 @@ impl Fleet {
         }
         self.advance_desired(at, node, app, generation, desired);
         self.leave_rollout(node, app, generation);
-        // A node that drains gives its apps back as part of the drain, which has events of its own.
+        // A node drain records its own events, so record none for the apps that it moves off the node.
         let is_node_draining = self.member(node).is_ok_and(|member| member.is_releasing_apps());
         let is_serving = self.apps.get(app).is_some_and(|record| record.serving == Some(generation));
         if is_serving && desired == Desired::Drain && !is_node_draining {
@@ -166,7 +164,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Forgets an assignment once the node has let go of the generation.
+    /// Deletes an assignment after the node has removed the generation.
     pub(super) fn remove_assignment(
         &mut self,
         at: LogPosition,
@@ -183,8 +181,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Asks a node to serve what the app's other nodes serve already. There is nothing to gate, so it serves as soon
-    /// as it can. A node that is giving the generation back keeps it, with its ports.
+    /// Assigns the app's serving generation to an additional node. No rollout gate applies, so the node serves as soon
+    /// as it is ready. A node that is still draining the generation keeps it, along with its ports.
     pub(super) fn place(
         &mut self,
         at: LogPosition,
@@ -246,8 +244,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// The ports that a generation would get on a node if new ones were chosen for those in `taken`, which processes
-    /// outside the fleet hold. Only ports that the cluster chose can change.
+    /// Returns the ports that a generation would get on a node if those in `taken`, which other processes use, were
+    /// reallocated. Only ports that the cluster allocated (`port = 0`) can change.
     pub fn replacement_ports(
         &self,
         node: NodeId,
@@ -324,7 +322,7 @@ impl Fleet {
         }
     }
 
-    /// Raises what a node is asked to do to `desired`, never lowers it.
+    /// Advances an assignment's desired state to `desired`; never moves it backwards.
     pub(super) fn advance_desired(
         &mut self,
         at: LogPosition,
@@ -347,7 +345,7 @@ impl Fleet {
         }
     }
 
-    /// Asks a node to serve a generation with a share of `percent`; never lowers the share.
+    /// Sets an assignment to `Serve` with a traffic share of `percent`; never lowers the share of one that already serves.
     pub(super) fn raise_traffic_share(
         &mut self,
         at: LogPosition,
@@ -372,7 +370,7 @@ impl Fleet {
         }
     }
 
-    /// Takes a generation back from every node: what never served is removed, the rest drains.
+    /// Withdraws a generation from all nodes: it is removed where it never served, and drained elsewhere.
     pub(super) fn withdraw(&mut self, at: LogPosition, app: &AppName, generation: GenerationId) {
         let nodes: Vec<NodeId> = self.nodes_of(app, generation).collect();
         for node in nodes {
@@ -385,7 +383,7 @@ impl Fleet {
         self.set_generation_state(app, generation, GenerationState::Draining);
     }
 
-    /// Takes a generation back where it has not begun to serve. Returns whether it serves on some node.
+    /// Withdraws a generation from the nodes where it has not started serving. Returns whether it serves on any node.
     pub(super) fn withdraw_unserved(
         &mut self,
         at: LogPosition,
@@ -404,7 +402,7 @@ impl Fleet {
         serves
     }
 
-    /// Forgets everything that a node was asked to do, when the node has left the cluster.
+    /// Deletes all assignments of a node that has left the cluster.
     pub(super) fn remove_node_assignments(&mut self, at: LogPosition, node: NodeId) {
         let keys: Vec<_> = self
             .assignments

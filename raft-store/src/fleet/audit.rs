@@ -1,4 +1,4 @@
-//! Who changed what: every change that somebody asked for, with what became of it.
+//! The audit log: every change that a user requested, with the caller and the result.
 
 use std::{fmt, sync::Arc};
 
@@ -8,18 +8,18 @@ use super::{
 };
 use crate::Change;
 
-/// The oldest are forgotten.
+/// Maximum number of audit log entries; the oldest are dropped.
 pub const AUDITS_MAX: usize = 10_000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Audit {
-    /// Log index: the revision that the change made.
+    /// Log index of the change, which is also the revision that it produced.
     pub index: u64,
     pub time: Timestamp,
-    /// A user, or a machine, and from where.
+    /// The user or machine that requested the change, and its source address.
     pub who: String,
     pub what: String,
-    /// Why it was refused; empty: it was done.
+    /// Why the change was rejected; empty if it was applied.
     pub refusal: String,
 }
 
@@ -40,7 +40,7 @@ impl Fleet {
         self.audit.push_back(Arc::new(Audit { index: at.index, time: at.wall_time, who, what, refusal }));
     }
 
-    /// Describes a change for the audit. Values of specs are left out, because there are secrets among them.
+    /// Describes a change for the audit log. Spec values are omitted because they may contain secrets.
     fn describe_change(&self, change: &Change) -> String {
         match change {
             Change::InitCluster { name, .. } | Change::FoundCluster { name, .. } => {
@@ -142,7 +142,7 @@ impl Fleet {
     }
 }
 
-/// `Pause`: pause.
+/// Lowercases a value's `Debug` output: `Pause` becomes `pause`.
 fn lowercase_debug(value: &impl fmt::Debug) -> String {
     format!("{value:?}").to_lowercase()
 }
@@ -179,6 +179,6 @@ mod tests {
             (first.what.as_str(), first.refusal.as_str()),
             ("remove balancer edge", "there is no balancer `edge`")
         );
-        assert_eq!(codec::decode_fleet(&codec::encode_fleet(&fleet)).unwrap(), fleet, "a snapshot has them");
+        assert_eq!(codec::decode_fleet(&codec::encode_fleet(&fleet)).unwrap(), fleet, "kept in a snapshot");
     }
 }

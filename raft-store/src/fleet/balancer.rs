@@ -1,6 +1,6 @@
-//! The load balancers outside the fleet that are told where apps serve: their settings, not their state.
+//! Settings of the external load balancers that the fleet keeps up to date with where apps are served.
 //!
-//! What a balancer was told, and what it was seen to have, is soft state of the leader.
+//! What was pushed to a balancer, and its observed state, are soft state on the leader and are not stored here.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -9,54 +9,54 @@ use flotilla_spec::AppName;
 use super::{ApplyResult, Fleet, LogPosition, NodeId};
 use crate::{Rejection, Reply};
 
-/// Most balancers of a fleet. Each costs a task on the leader, and its state is held in memory.
+/// Maximum number of balancers in a fleet. Each costs a task on the leader, and its state is held in memory.
 pub const BALANCERS_MAX: usize = 64;
-/// Largest size of each text in a balancer's settings, in bytes.
+/// Maximum size of each string in a balancer's settings, in bytes.
 const TEXT_BYTES_MAX: usize = 256;
 
-/// A load balancer outside the fleet.
+/// An external load balancer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Balancer {
-    /// The apps that the balancer is told about; empty means all.
+    /// The apps that are synced to the balancer; empty means all.
     pub apps: BTreeSet<AppName>,
-    /// Shortest time between two changes of the balancer; zero means the shortest that its kind bears.
+    /// Minimum time between two updates of the balancer; zero means the shortest that its kind tolerates.
     pub min_interval: Duration,
     pub kind: BalancerKind,
 }
 
-/// How a balancer learns where apps serve.
+/// How a balancer learns which nodes serve an app.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BalancerKind {
-    /// HAProxy, told over its runtime API.
+    /// HAProxy, updated through its runtime API.
     Haproxy(Haproxy),
-    /// A balancer that asks each node, on one port, how an app is doing there.
+    /// A balancer that queries an agent-check port on each node for the health of an app.
     AgentCheck { port: u16 },
-    /// A balancer that connects to a port of each node, which is open while the app serves there.
+    /// A balancer that runs a TCP check against a port on each node, which is open while the node serves the app.
     TcpCheck {
         port: u16,
-        /// Whether the port closes as soon as the node drains, and not only when the app stops serving there.
+        /// Whether the port closes as soon as the node starts draining, rather than when it stops serving the app.
         closes_on_drain: bool,
     },
     /// Envoy, which subscribes to endpoints over xDS, on one port of each node.
     Envoy {
         port: u16,
-        /// `host:port` of the admin interface of each Envoy, from which its view is read.
+        /// `host:port` of each Envoy's admin interface, from which its current endpoint state is read.
         admin: Vec<String>,
     },
-    /// nginx, which reads a file on the machine of a node and is reloaded there.
+    /// nginx, which runs on the same machine as `node`. That node writes its configuration file and reloads it.
     Nginx { node: NodeId },
 }
 
-/// How to reach an HAProxy, and what its backends and servers are called.
+/// How to reach an HAProxy instance, and how its backends and servers are named.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Haproxy {
-    /// `host:port` of the runtime API, or the path of a unix socket.
+    /// `host:port` of the runtime API, or the path of a Unix socket.
     pub address: String,
     /// The node that connects to `address`; `None` means the leader.
     pub node: Option<NodeId>,
     /// Pattern for the names of backends, with `{app}` and `{port}`.
     pub backend: String,
-    /// Prefix that marks a server as the fleet's; all other servers are left alone.
+    /// Name prefix of the servers that the fleet manages; all other servers are left untouched.
     pub prefix: String,
     /// Parameters of a server that is added at run time, written as in HAProxy's configuration file.
     pub options: String,
@@ -96,7 +96,7 @@ impl Fleet {
         Ok(Reply::Done)
     }
 
-    /// Whether every node opens this port for a balancer, so that no app may have it.
+    /// Whether every node listens on this port for a balancer, which makes it unavailable to apps.
     pub(super) fn is_balancer_port(&self, port: u16) -> bool {
         self.balancers.values().any(|balancer| balancer.kind.port() == Some(port))
     }
@@ -189,7 +189,7 @@ impl BalancerKind {
     }
 }
 
-/// Checks a text that ends up in the commands of a balancer, which are lines of words.
+/// Validates a string that is inserted as a single word into a balancer's line-based commands.
 fn check_word(field: &str, text: &str) -> Result<(), Rejection> {
     let is_valid = !text.is_empty()
         && text.len() <= TEXT_BYTES_MAX

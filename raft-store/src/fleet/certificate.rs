@@ -1,7 +1,8 @@
-//! Certificates that every node serves with, by name.
+//! TLS certificates that all nodes serve, by name.
 //!
-//! Only closed clusters have any. What clients are shown stands here in clear text; private keys are sealed before they
-//! come here (`node/src/security/seal.rs`). Like what `trust` has, these types are written to the log as JSON.
+//! Only clusters with mTLS store certificates. Chains are stored in clear text; private keys are sealed (encrypted)
+//! before they reach the store (`node/src/security/seal.rs`). Like the types in `security`, these are written to the log
+//! as JSON.
 
 use std::sync::Arc;
 
@@ -10,48 +11,49 @@ use serde::{Deserialize, Serialize};
 use super::{ApplyResult, Blob, Fleet, LogPosition, Object, OrderChange, Timestamp};
 use crate::{Rejection, Reply};
 
-/// Most certificates that [`CertificateChange::Put`] lets a fleet have. Version 0.2 knows no other limit.
+/// Maximum number of certificates that [`CertificateChange::Put`] allows. Version 0.2 supports no more than this.
 pub const CERTIFICATES_MAX: usize = 10_000;
-/// Most certificates of a fleet: all of them are in the memory of every node.
+/// Maximum number of certificates that `PutAll` allows. Every node holds all of them in memory.
 const BULK_CERTIFICATES_MAX: usize = 100_000;
 
 /// A certificate with its key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Certificate {
-    /// PEM of the certificate, and behind each certificate that of its issuer.
+    /// The certificate chain in PEM, leaf first, each certificate followed by its issuer.
     pub chain: String,
-    /// PEM of the private key, sealed with the data key of the cluster.
+    /// The private key in PEM, encrypted with the cluster's data key.
     pub key: Blob,
     pub origin: Origin,
-    /// When the fleet got it, on the fleet's clock. Whoever puts it leaves this out.
+    /// When the certificate was stored, on the fleet's monotonic clock. Set by the state machine, not by the proposer.
     #[serde(default)]
     pub since: Timestamp,
 }
 
-/// Where a certificate comes from, which says who renews it.
+/// Where a certificate comes from, which determines who renews it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Origin {
-    /// Somebody brought it, and brings the next one.
+    /// Uploaded by a user, who is responsible for renewing it.
     Imported,
-    /// The fleet has ordered it from an authority, and renews it.
+    /// Issued by an ACME server and renewed automatically.
     Ordered,
-    /// The fleet has signed it itself, and renews it.
+    /// Issued by the fleet's internal CA and renewed automatically.
     Internal,
 }
 
-/// The fleet's own authority, for hosts that no other one knows. It is not the one that nodes and users are known by.
+/// The fleet's internal CA, for hosts that no public CA can validate. It is separate from the cluster CA, which
+/// authenticates nodes and users.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Root {
-    /// PEM of its certificate, which clients have to believe.
+    /// The CA certificate in PEM, which clients must trust.
     pub certificate: String,
-    /// PEM of its private key, sealed.
+    /// The CA's private key in PEM, encrypted with the cluster's data key.
     pub key: Blob,
 }
 
-/// A change of the certificates of a fleet.
+/// A change to the fleet's certificates.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum CertificateChange {
@@ -67,20 +69,20 @@ pub enum CertificateChange {
     Remove {
         name: String,
     },
-    /// Changes what the fleet orders.
+    /// Changes the ACME state.
     Order(OrderChange),
-    /// Gives the fleet an authority of its own. It has one for good: clients believe it.
+    /// Creates the internal CA. It can never be replaced, because clients trust it.
     Found(Root),
 }
 
 impl Fleet {
-    /// The certificate that the fleet has for a host: one under its very name, or under that of a wildcard above it.
+    /// The certificate stored under the host's exact name, or else under the wildcard name that covers the host.
     pub fn certificate_for(&self, host: &str) -> Option<&Arc<Certificate>> {
         let wildcard = || host.split_once('.').map(|(_, wildcard)| format!("*.{wildcard}"));
         self.certificates.get(host).or_else(|| self.certificates.get(&wildcard()?))
     }
 
-    /// The change that stores one certificate, in a form that older members know as long as that has room for it.
+    /// Builds the change that stores one certificate. Uses `Put`, which older members support, while its limit allows.
     pub fn put_certificate(&self, name: String, certificate: Certificate) -> CertificateChange {
         match self.certificates.len() < CERTIFICATES_MAX || self.certificates.contains_key(&name) {
             true => CertificateChange::Put { name, certificate },
@@ -182,7 +184,7 @@ mod tests {
         write(&mut fleet, put("a")).unwrap();
         write(&mut fleet, put("b")).unwrap();
         assert_eq!(fleet.certificates["shop"].chain, "b");
-        assert_eq!(codec::decode_fleet(&codec::encode_fleet(&fleet)).unwrap(), fleet, "a snapshot has them");
+        assert_eq!(codec::decode_fleet(&codec::encode_fleet(&fleet)).unwrap(), fleet, "snapshot round trip");
         write(&mut fleet, remove()).unwrap();
         assert!(fleet.certificates.is_empty());
         let create_ca =

@@ -1,4 +1,4 @@
-//! What differs between two versions of a fleet, found in the time that the difference takes, not the fleet.
+//! Diffs two versions of a fleet, in time proportional to the size of the difference rather than of the fleet.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use imbl::{OrdMap, ordmap::DiffItem};
 use super::Fleet;
 
 impl Fleet {
-    /// Apps of which anything differs from `before`: the record, a generation, a rollout, or an assignment.
+    /// The apps whose record, generations, rollouts or assignments differ from those in `before`.
     pub fn apps_changed_since(&self, before: &Self) -> BTreeSet<AppName> {
         let apps = changed_keys(&before.apps, &self.apps).cloned();
         let generations = changed_keys(&before.generations, &self.generations).map(|(app, _)| app.clone());

@@ -1,21 +1,21 @@
-//! A node that gives its traffic up: lame duck, quiet, draining, empty.
+//! Node drains and their phases: lame duck, quiet, draining, empty.
 //!
-//! Until the drain is over the node keeps its apps and goes on accepting, so that the drain can be called off at any
-//! moment and a balancer that is slow to notice loses nothing. The coordinator decides when the next phase begins;
-//! here a phase only moves up.
+//! Until the drain ends, the node keeps its apps and keeps accepting connections, so the drain can be cancelled at any
+//! time and a balancer that reacts slowly loses no requests. The coordinator decides when the next phase starts; this
+//! module only ensures that phases move forward.
 
 use std::{fmt, sync::Arc, time::Duration};
 
 use super::{ApplyResult, Availability, Fleet, LogPosition, Member, NodeId, Timestamp, assignment::stale};
 use crate::{Rejection, Reply};
 
-/// Deadline of a drain that was asked for without one.
+/// Default deadline of a drain.
 pub const DRAIN_DEADLINE: Duration = Duration::from_secs(300);
-/// How long a node must be quiet if a drain does not say: longer than the interval in which balancers check their
-/// servers.
+/// Default time without new sessions after which a draining node counts as quiet. Longer than the health check interval
+/// of balancers.
 pub const DRAIN_QUIET: Duration = Duration::from_secs(5);
 
-/// How far a node has given up its traffic, and by when it must have.
+/// Progress and deadline of a node's drain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Drain {
     pub phase: DrainPhase,
@@ -23,26 +23,26 @@ pub struct Drain {
     pub since: Timestamp,
     /// When the drain began.
     pub started: Timestamp,
-    /// When the sessions that are still open are cut.
+    /// When the sessions that are still open are force-closed.
     pub deadline: Timestamp,
-    /// How long no new session may have begun before the node counts as quiet.
+    /// How long the node must receive no new session before it counts as quiet.
     pub quiet: Duration,
     /// Whether the node leaves the cluster when the drain is over.
     pub leaves: bool,
 }
 
-/// How far a drain has come. Only moves up, until the drain is called off.
+/// The phase of a drain. Only moves forward, unless the drain is cancelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DrainPhase {
-    /// Balancers are told and other nodes take over; this node serves as before.
+    /// Balancers are notified and other nodes take over, while this node keeps serving normally.
     LameDuck,
-    /// The balancers have confirmed, so new sessions must die down.
+    /// The balancers have confirmed the change, and the node waits for new sessions to stop arriving.
     Quiet,
-    /// Connections are asked to close, spread over time. New ones that come all the same are served.
+    /// Connections are closed gracefully, spread over time. New connections that still arrive are served.
     Draining,
-    /// The last connection has gone, and the node gives its apps back.
+    /// The last connection has closed, and the node releases its apps.
     Empty,
-    /// The deadline passed: the remaining connections are cut, and the node gives its apps back.
+    /// The deadline has passed: the remaining connections are force-closed, and the node releases its apps.
     Cut,
 }
 
@@ -76,7 +76,7 @@ impl Member {
         }
     }
 
-    /// Whether the node gives its apps back now, or has left.
+    /// Whether the node's apps are to be removed from it, because its drain has ended or it has left the cluster.
     pub fn is_releasing_apps(&self) -> bool {
         match self.availability {
             Availability::Active | Availability::Cordoned => false,
@@ -87,8 +87,8 @@ impl Member {
 }
 
 impl Fleet {
-    /// Starts the drain of a node. Asking again changes deadline and quiet time, not the phase. `cut` ends the drain
-    /// at once, for a node that is gone.
+    /// Starts draining a node. Repeating the command updates the deadline and the quiet period, but not the phase.
+    /// `cut` ends the drain immediately, for a node that is permanently down.
     pub(super) fn drain_node(
         &mut self,
         at: LogPosition,
@@ -135,9 +135,9 @@ impl Fleet {
         reason: &str,
     ) -> Result<(), Rejection> {
         let current = self.member(node)?;
-        let Some(drain) = current.drain else { return Err(stale("the node does not drain")) };
+        let Some(drain) = current.drain else { return Err(stale("the node is not draining")) };
         if drain.phase.is_over() || phase <= drain.phase {
-            return Err(stale("the drain is that far already"));
+            return Err(stale("the drain has already ended or reached that phase"));
         }
         let suffix = if reason.is_empty() { String::new() } else { format!(": {reason}") };
         let message = format!("node {}: {phase}{suffix}", current.name);

@@ -1,11 +1,12 @@
-//! What the apps of a team may use. Grants are stored here and evaluated by the leader before it proposes a change.
+//! Grants: the resources that a team's apps may use. They are stored here and evaluated by the leader before it
+//! proposes a change.
 
 use std::{fmt, net::IpAddr};
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-/// Longest value of a grant, in bytes.
+/// Maximum length of a grant's value, in bytes.
 const VALUE_BYTES_MAX: usize = 512;
 
 /// A permission of a team.
@@ -24,7 +25,7 @@ pub enum Grant {
         key: String,
         value: String,
     },
-    /// Everything of a kind whose name matches a pattern, in which `*` stands for any text.
+    /// All resources of one kind whose name matches a pattern, in which `*` matches any text.
     Named(GrantKind, String),
 }
 
@@ -73,7 +74,7 @@ impl Grant {
     ///
     /// # Errors
     ///
-    /// Says what is wrong with the value, and what is expected.
+    /// Returns a message that names the invalid value and the expected format.
     pub fn parse(kind: &str, value: &str) -> Result<Self, String> {
         let invalid = |expected: &str| format!("invalid {kind} grant {value:?}: expected {expected}");
         if value.is_empty() || value.len() > VALUE_BYTES_MAX || value.contains(char::is_control) {
@@ -101,14 +102,14 @@ impl Grant {
                     return Err(invalid("an absolute path such as /etc/shop/users, or /etc/shop/* for a directory"));
                 }
                 if named == GrantKind::LogOutput && !["file:", "syslog:", "*"].iter().any(|start| value.starts_with(start)) {
-                    return Err(invalid("an output as specs write it, such as file:shop.log or syslog:udp:HOST:PORT"));
+                    return Err(invalid("a log output in spec syntax, such as file:shop.log or syslog:udp:HOST:PORT"));
                 }
                 Ok(Self::Named(named, value.to_owned()))
             }
         }
     }
 
-    /// The name of the flag that gives this grant.
+    /// The name of the CLI flag that creates this grant.
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Host(_) => "host",

@@ -1,8 +1,8 @@
 //! Compares the state of two replicas. PURE.
 //!
-//! Raft assumes that no disk goes back in time. When disks are restored from snapshots, two histories can use the same
-//! log ids for different commands. Events tell them apart: each carries its log index and the leader's clock, and every
-//! election records one.
+//! Raft assumes that storage is never rolled back. When disks are restored from snapshots, two histories can use the
+//! same log ids for different commands. Events distinguish them: each carries its log index and the leader's timestamp,
+//! and every election records one.
 
 use std::sync::Arc;
 
@@ -18,14 +18,14 @@ pub struct EventId {
     pub time: Timestamp,
 }
 
-/// What one fleet has changed since its history forked from that of another.
+/// The changes in one fleet since its history forked from that of another.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct LostChanges {
-    /// Apps that were applied after the fork, and that the other fleet lacks or has with another spec.
+    /// Apps that were applied after the fork, and that are missing or have a different spec in the other fleet.
     pub specs: Vec<Arc<AppSpec>>,
-    /// Apps that were deleted after the fork, and that the other fleet has.
+    /// Apps that were deleted after the fork, and that still exist in the other fleet.
     pub deleted: Vec<AppName>,
-    /// The events after the fork, oldest first. They name the changes that are not specs.
+    /// The events after the fork, oldest first. They describe the changes to things other than specs.
     pub events: Vec<Arc<Event>>,
 }
 
@@ -40,7 +40,7 @@ impl Fleet {
         self.events.back().map(|event| event.id())
     }
 
-    /// The event of the last change that a client was told had succeeded, as opposed to decisions of the coordinator.
+    /// The event of the last change that was acknowledged to a client as successful. Ignores the coordinator's decisions.
     pub fn last_write(&self) -> Option<EventId> {
         let requests = self.requests.values().filter(|last| last.answer.is_ok()).map(|last| last.index);
         let audited = self.audit.iter().rev().find(|entry| entry.refusal.is_empty()).map(|entry| entry.index);
@@ -49,8 +49,8 @@ impl Fleet {
         self.events.iter().rev().find(|event| event.index <= index).map(|event| event.id())
     }
 
-    /// Whether this fleet's history certainly does not contain the event. False if the event is older than all that
-    /// are kept.
+    /// Whether this fleet's history definitely does not contain the event. False if the event is older than all
+    /// retained events.
     pub fn lacks_event(&self, id: EventId) -> bool {
         let skipped = self.recovery.last.map(|last| last.index + 1..=last.index + RECOVERY_INDEX_GAP);
         if skipped.is_some_and(|skipped| skipped.contains(&id.index)) {
@@ -63,8 +63,8 @@ impl Fleet {
 
     /// SHA-256 of the state that nodes act on; equal on all replicas of one version at one index.
     ///
-    /// Unlike [`Self::digest`] it leaves out texts for people. Those depend on the version that applied a command, so
-    /// they differ between a replica that replayed its log after an upgrade and one that loaded a snapshot.
+    /// Unlike [`Self::digest`], it excludes human-readable text. That text depends on the version that applied a
+    /// command, so it differs between a replica that replayed its log after an upgrade and one that loaded a snapshot.
     pub fn state_digest(&self) -> [u8; 32] {
         let mut state = Self {
             time: Timestamp::default(),
@@ -79,7 +79,7 @@ impl Fleet {
             Arc::make_mut(&mut rollout).reason.clear();
             state.rollouts.insert(key.clone(), rollout);
         }
-        // The code of a module is verified against its key whenever it is loaded.
+        // The code of a module is verified against its digest whenever it is loaded.
         for (digest, module) in &self.modules {
             let mut module = module.clone();
             Arc::make_mut(&mut module).parts.clear();
@@ -88,7 +88,7 @@ impl Fleet {
         state.digest()
     }
 
-    /// The changes in this fleet that `current` lacks. If the fork is older than the events that both keep, every app
+    /// The changes in this fleet that `current` lacks. If the fork is older than the events that both retain, every app
     /// that differs is listed.
     pub fn lost_changes(&self, current: &Self) -> LostChanges {
         let is_shared = |event: &&Arc<Event>| current.events.iter().any(|other| other.id() == event.id());

@@ -1,4 +1,4 @@
-//! Invariants of every fleet, whatever commands were applied to it. Tests check them after each command.
+//! Invariants that hold for a fleet after any sequence of commands. Tests check them after each command.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,28 +16,28 @@ macro_rules! hold {
 }
 
 impl Fleet {
-    /// Checks all invariants; the error names the first that is broken.
+    /// Checks all invariants; the error describes the first violation.
     pub fn check(&self) -> Result<(), String> {
         self.check_members()?;
         self.check_apps()?;
         self.check_assignments()?;
         self.check_rollouts()?;
-        hold!(self.ports == self.held_ports()?, "the port table is not what the assignments hold");
-        hold!(self.balancers.len() <= BALANCERS_MAX, "there are {} balancers", self.balancers.len());
+        hold!(self.ports == self.held_ports()?, "the port table does not match the assignments");
+        hold!(self.balancers.len() <= BALANCERS_MAX, "too many balancers: {}", self.balancers.len());
         let mut ports = BTreeSet::new();
         for port in self.balancers.values().filter_map(|balancer| balancer.kind.port()) {
-            hold!(ports.insert(port), "two balancers have port {port}");
+            hold!(ports.insert(port), "two balancers use port {port}");
             let taken = self.ports.keys().any(|(_, taken)| taken.number == port);
-            hold!(!taken, "port {port} is a balancer's and an app's");
+            hold!(!taken, "port {port} is used by both a balancer and an app");
         }
         for module in self.referenced_modules() {
             let is_stored = self.modules.get(&module).is_some_and(|module| module.is_whole);
-            hold!(is_stored, "an app has the module {module}, and the fleet has not");
+            hold!(is_stored, "module {module} is used by an app but is missing or incomplete");
         }
         let bytes: u64 = self.modules.values().map(|module| module.size).sum();
-        hold!(bytes <= MODULES_BYTES_MAX, "there are {bytes} bytes of modules");
-        hold!(self.events.len() <= EVENTS_MAX, "there are {} events", self.events.len());
-        hold!(self.requests.len() <= CLIENTS_MAX, "there are {} clients", self.requests.len());
+        hold!(bytes <= MODULES_BYTES_MAX, "modules exceed the size limit: {bytes} bytes");
+        hold!(self.events.len() <= EVENTS_MAX, "too many events: {}", self.events.len());
+        hold!(self.requests.len() <= CLIENTS_MAX, "too many clients: {}", self.requests.len());
         Ok(())
     }
 
@@ -49,16 +49,19 @@ impl Fleet {
             let is_draining = member.availability == Availability::Draining;
             hold!(
                 member.drain.is_some() == is_draining,
-                "{}: {:?} while {:?}",
+                "{}: drain={:?}, draining={:?}",
                 member.name,
                 member.drain,
                 is_draining
             );
         }
         for node in self.absences.keys() {
-            hold!(self.member(*node).is_ok(), "node {node} is away and no member");
+            hold!(self.member(*node).is_ok(), "node {node} is recorded as down but is not a member");
         }
-        hold!(self.members.is_empty() || !self.cluster.id.0.is_empty(), "members without a cluster");
+        hold!(
+            self.members.is_empty() || !self.cluster.id.0.is_empty(),
+            "there are members but no cluster id"
+        );
         Ok(())
     }
 
@@ -67,35 +70,38 @@ impl Fleet {
             hold!(*name == app.spec.name, "app {name} holds the spec of {}", app.spec.name);
             let wanted =
                 self.generation(name, app.wanted).map_err(|_| format!("{name}: no wanted generation"))?;
-            hold!(wanted.spec == app.spec, "{name}: the wanted generation has another spec");
+            hold!(wanted.spec == app.spec, "{name}: the wanted generation has a different spec");
             if let Some(serving) = app.serving {
                 let state = self.generation(name, serving).map(|generation| generation.state);
-                hold!(state == Ok(GenerationState::Serving), "{name}: serving {serving} is {state:?}");
+                hold!(
+                    state == Ok(GenerationState::Serving),
+                    "{name}: serving generation {serving} is {state:?}"
+                );
                 hold!(
                     serving <= app.wanted,
-                    "{name}: serves {serving}, newer than the wanted {}",
+                    "{name}: serving generation {serving} is newer than wanted generation {}",
                     app.wanted
                 );
             }
-            hold!(!app.deleted || app.serving.is_none(), "{name} is deleted and serves");
+            hold!(!app.deleted || app.serving.is_none(), "{name} is deleted but still serving");
             let history = &app.history;
-            hold!(history.len() <= HISTORY_MAX, "{name}: a history of {}", history.len());
+            hold!(history.len() <= HISTORY_MAX, "{name}: too many history entries: {}", history.len());
             hold!(
                 history.back().is_some_and(|last| last.generation == app.wanted),
-                "{name}: wanted is not last"
+                "{name}: the wanted generation is not the last history entry"
             );
             for (entry, next) in history.iter().zip(history.iter().skip(1)) {
                 hold!(entry.version < next.version, "{name}: versions are out of order");
-                hold!(entry.outcome.is_some(), "{name}: version {} has not ended", entry.version);
+                hold!(entry.outcome.is_some(), "{name}: version {} has no outcome", entry.version);
             }
             for entry in history {
                 let from_backup = entry.generation.0 == 0;
                 let generation = self.generation(name, entry.generation);
                 hold!(
                     from_backup || generation.is_ok_and(|known| known.spec == entry.spec),
-                    "{name}: a spec of the past is lost"
+                    "{name}: a history entry has no generation with the same spec"
                 );
-                hold!(entry.version <= app.version, "{name}: a version of the future");
+                hold!(entry.version <= app.version, "{name}: a history entry is newer than the app");
             }
         }
         Ok(())
@@ -103,31 +109,34 @@ impl Fleet {
 
     fn check_assignments(&self) -> Result<(), String> {
         for (node, node_assignments) in &self.assignments {
-            hold!(self.member(*node).is_ok(), "node {node} has assignments and is no member");
-            hold!(!node_assignments.is_empty(), "node {node} has an empty table");
+            hold!(self.member(*node).is_ok(), "node {node} has assignments but is not a member");
+            hold!(!node_assignments.is_empty(), "node {node} has an empty assignment table");
             for ((app, generation), assignment) in node_assignments {
                 let record = self.generation(app, *generation);
                 let Ok(record) = record else {
-                    return Err(format!("{app}: node {node} has an unknown {generation}"));
+                    return Err(format!("{app}: node {node} is assigned unknown generation {generation}"));
                 };
                 let listen = &record.spec.listen;
                 hold!(
                     listen.len() == assignment.ports.len(),
-                    "{app}: {generation} has other ports on {node}"
+                    "{app}: generation {generation} has the wrong number of ports on node {node}"
                 );
                 let ids =
                     listen.iter().zip(&assignment.ports).map(|(listen, port)| PortId::of(listen, *port));
                 let distinct: BTreeSet<_> = ids.collect();
-                hold!(distinct.len() == listen.len(), "{app}: {generation} has a port twice on {node}");
+                hold!(
+                    distinct.len() == listen.len(),
+                    "{app}: generation {generation} has a duplicate port on node {node}"
+                );
                 for (listen, port) in listen.iter().zip(&assignment.ports) {
                     hold!(
                         *port != 0 && (listen.port == 0 || listen.port == *port),
-                        "{app}: port {port} on {node}"
+                        "{app}: port {port} on node {node} does not match the spec"
                     );
                 }
                 hold!(
                     (1..=100).contains(&assignment.percent),
-                    "{app}: {generation} has {} % of node {node}",
+                    "{app}: generation {generation} has an invalid share of {} % on node {node}",
                     assignment.percent
                 );
                 let is_active = assignment.desired <= Desired::Serve;
@@ -137,12 +146,12 @@ impl Fleet {
                 };
                 hold!(
                     !(is_active && is_withdrawn),
-                    "{app}: {generation} is {:?} and still asked for on {node}",
+                    "{app}: generation {generation} is {:?}, but node {node} is still to prepare or serve it",
                     record.state
                 );
                 hold!(
                     record.state != GenerationState::Retired,
-                    "{app}: {generation} is retired, but on {node}"
+                    "{app}: generation {generation} is retired but still assigned to node {node}"
                 );
             }
         }
@@ -151,10 +160,7 @@ impl Fleet {
 
     fn check_rollouts(&self) -> Result<(), String> {
         hold!(self.generations.keys().eq(self.rollouts.keys()), "generations and rollouts differ");
-        hold!(
-            self.generations.keys().all(|(app, _)| self.apps.contains_key(app)),
-            "a generation without app"
-        );
+        hold!(self.generations.keys().all(|(app, _)| self.apps.contains_key(app)), "a generation has no app");
         let mut outcomes = BTreeMap::new();
         for (name, app) in &self.apps {
             for entry in &app.history {
@@ -166,17 +172,17 @@ impl Fleet {
             let unfinished = !rollout.state.is_finished();
             hold!(
                 !unfinished || (app.wanted == *generation && !app.deleted),
-                "{name}: {generation} is unfinished"
+                "{name}: generation {generation} has an unfinished rollout but is not wanted"
             );
             let state = Some(rollout.state);
             let outcome = outcomes.get(key).copied();
             hold!(
                 outcome.is_none_or(|outcome| outcome == state.filter(|_| !unfinished)),
-                "{name}: {generation} ended as {outcome:?}"
+                "{name}: history outcome {outcome:?} of generation {generation} does not match its rollout"
             );
             hold!(
                 !unfinished || rollout.from == app.serving,
-                "{name}: {generation} comes from {:?}",
+                "{name}: the rollout of generation {generation} starts from {:?}, which is not serving",
                 rollout.from
             );
             if rollout.state == RolloutState::Progressing {
@@ -187,7 +193,7 @@ impl Fleet {
                     hold!(
                         step.share()
                             .is_none_or(|percent| desired > Some(Desired::Prepare) && percent <= share),
-                        "{name}: {node} is {step:?} at {desired:?} with {share} %"
+                        "{name}: node {node} is at step {step:?}, but is assigned {desired:?} with {share} %"
                     );
                 }
             }

@@ -1,25 +1,25 @@
-//! Nodes that are away, as the coordinator recorded them: so a leader reports each absence once, and the next leader
-//! does not report it again.
+//! Nodes that the coordinator has recorded as down. This state is replicated so that each outage is reported once, even
+//! across leader changes.
 
 use super::{Fleet, LogPosition, NodeId, Timestamp, assignment::stale};
 use crate::Rejection;
 
-/// The time since when a member is away, and whether that was planned.
+/// When a member went down, and whether that was planned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Absence {
     pub since: Timestamp,
-    /// Whether the node was asked to stop, or had given up its traffic before; neither its going nor its return is
-    /// then an event.
+    /// Whether the node was shut down gracefully or had been drained. If so, no event is recorded when it goes down or
+    /// comes back up.
     pub planned: bool,
 }
 
-/// Whether a node is there, as the coordinator sees it.
+/// The liveness of a node, as observed by the coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Presence {
     Up,
-    /// The node went silent.
+    /// The node stopped reporting unexpectedly.
     Down,
-    /// The node announced that it stops, or had given up its traffic before it went silent.
+    /// The node announced its shutdown, or had been drained before it stopped reporting.
     Stopped,
 }
 
@@ -34,8 +34,8 @@ impl Fleet {
         let name = self.member(node)?.name.clone();
         let recorded = self.absences.get(&node).copied();
         let message = match (recorded, presence) {
-            (None, Presence::Up) => return Err(stale("the node is not away")),
-            (Some(_), Presence::Down | Presence::Stopped) => return Err(stale("the node is away already")),
+            (None, Presence::Up) => return Err(stale("the node is already up")),
+            (Some(_), Presence::Down | Presence::Stopped) => return Err(stale("the node is already down")),
             (None, Presence::Down | Presence::Stopped) => {
                 let planned = presence == Presence::Stopped;
                 self.absences.insert(node, Absence { since: at.time, planned });

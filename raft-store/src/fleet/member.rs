@@ -1,6 +1,6 @@
-//! Members: who they are, and whether they may be given apps.
+//! Cluster members: their records, and whether apps may be placed on them.
 //!
-//! Which of them vote in Raft is openraft's membership and not kept here.
+//! The set of Raft voters is part of openraft's membership and is not stored here.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{Rejection, Reply};
 
-/// A node of the cluster, as the others know it.
+/// The replicated record of a node in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     /// Unique among members that have not left.
@@ -32,37 +32,37 @@ pub struct Member {
     /// Ports of the node that apps must not use.
     pub reserved_ports: Vec<u16>,
     pub availability: Availability,
-    /// How far the node has given up its traffic; set exactly while the node is `Draining`.
+    /// Progress of the node's drain; set if and only if the node is `Draining`.
     pub drain: Option<Drain>,
-    /// Share of the work that the node takes, in percent of a normal node.
+    /// Relative share of the load that the node takes, in percent of a normal node.
     pub weight: u32,
     /// Version of the binary that runs on the node.
     pub binary_version: String,
 }
 
-/// Whether a node takes apps, keeps them, or gives them back.
+/// Whether a node accepts new apps, only keeps its current ones, or releases them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Availability {
     Active,
     /// The node keeps its apps and gets no new ones.
     Cordoned,
-    /// The node gives its apps back.
+    /// The node sheds its traffic and then releases its apps.
     Draining,
-    /// The node left for good. Its id stays taken, so that it can never mean another node.
+    /// The node has left permanently. Its id stays reserved, so that it never refers to another node.
     Left,
 }
 
-/// The rule that decides whether a member votes.
+/// The operator's preference for whether a member is a Raft voter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum VoterPreference {
-    /// The fleet: it spreads votes over zones.
+    /// No preference: the leader chooses voters so that they are spread across zones.
     #[default]
     Open,
-    /// People want the node to vote, in place of one that the fleet has chosen.
+    /// The node should be a voter, replacing an automatically chosen one if necessary.
     Preferred,
-    /// People want the node to have no vote.
+    /// The node must not be a voter.
     Never,
 }
 
@@ -86,7 +86,7 @@ impl Fleet {
         self.add_member(at, NodeId(1), member)
     }
 
-    /// Adds a member. It starts as active, whatever its record says.
+    /// Adds a member. It starts as active, regardless of the availability in `member`.
     pub(super) fn add_member(&mut self, at: LogPosition, node: NodeId, member: &Member) -> ApplyResult {
         self.check_name_free(&member.name, None)?;
         if self.members.contains_key(&node) {
@@ -173,8 +173,8 @@ impl Fleet {
         Ok(Reply::Member { node })
     }
 
-    /// Gives control of the rollouts to the leader of a new term. The same leader may repeat it in its term to
-    /// correct the time of day.
+    /// Gives control of the rollouts to the leader of a new term. The same leader may repeat the command within its
+    /// term to correct the wall-clock offset.
     pub(super) fn take_control(
         &mut self,
         at: LogPosition,
@@ -199,13 +199,13 @@ impl Fleet {
         Ok(Reply::Done)
     }
 
-    /// A member that has not left.
+    /// Looks up a member. Fails if the node is unknown or has left.
     pub fn member(&self, node: NodeId) -> Result<&Arc<Member>, Rejection> {
         let member = self.members.get(&node).filter(|member| member.availability != Availability::Left);
         member.ok_or(Rejection::NoSuchNode { node })
     }
 
-    /// Name of a node for texts; its id if there is no such member.
+    /// The name of a node for use in messages, or its id if there is no such member.
     pub fn node_name(&self, node: NodeId) -> String {
         self.members.get(&node).map_or_else(|| node.to_string(), |member| member.name.clone())
     }

@@ -1,9 +1,9 @@
-//! Modules of filters, by the digests of their code: each is kept once, however many apps name it.
+//! WebAssembly filter modules, keyed by the digest of their code. Each is stored once, however many apps reference it.
 //!
-//! A module comes in parts, because log entries are small. It counts from the moment when a leader has found that its
-//! parts fit its digest, which `apply` only takes note of: unpacking takes longer than an entry may. No app is accepted
-//! without its modules. One that no version of any app names goes away when nobody has asked for it for
-//! [`MODULE_KEPT_FOR`], so that there is time between an upload and the apply.
+//! A module is uploaded in parts, because log entries are small. It becomes usable once a leader has verified its parts
+//! against its digest. `apply` only records that result, because decompressing takes too long for applying an entry. An
+//! app is rejected unless all of its modules are present. A module that no version of any app references is removed
+//! when it has not been requested for [`MODULE_KEPT_FOR`], which leaves time between an upload and the apply.
 
 use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
 
@@ -14,51 +14,51 @@ use imbl::Vector;
 use super::{ApplyResult, Fleet, GenerationId, LogPosition, Timestamp, assignment::stale};
 use crate::{Rejection, Reply};
 
-/// Largest size of all modules together, in bytes of code. All nodes have them in memory, and every snapshot has them.
+/// Maximum total code size of all modules, in bytes. Every node holds them in memory, and every snapshot includes them.
 pub const MODULES_BYTES_MAX: u64 = 128 << 20;
-/// How long a module stays that no app names, since somebody last brought it or asked for it.
+/// How long an unreferenced module is retained after it was last uploaded or requested.
 pub const MODULE_KEPT_FOR: Duration = Duration::from_secs(3600);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Module {
     /// Size of the code, in bytes.
     pub size: u64,
-    /// The beginning of the code, or all of it.
+    /// The parts that have been uploaded so far, in order.
     pub parts: Vector<Arc<ModulePart>>,
-    /// Whether all of it is there and fits its digest.
+    /// Whether all parts are present and match the digest.
     pub is_whole: bool,
-    /// Log index at which its first part came.
+    /// Log index at which the first part was added.
     pub begun: u64,
-    /// When somebody last brought a part or asked for it, on the fleet's clock.
+    /// When a part was last uploaded or the module was last requested, on the fleet's monotonic clock.
     pub since: Timestamp,
 }
 
 #[derive(Clone, PartialEq, Eq)]
 pub struct ModulePart {
-    /// Size of this part of the code, in bytes.
+    /// Uncompressed size of this part of the code, in bytes.
     pub size: u64,
-    /// The part, as the leader has packed it.
+    /// The data of this part, as compressed by the leader.
     pub packed: Bytes,
 }
 
-/// A change of one module.
+/// A change to one module.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ModuleChange {
-    /// Adds the part that begins at `offset`; the first part begins the module. A part that is there already changes
-    /// nothing, so two may bring the same module at the same time.
+    /// Adds the part that starts at `offset`; the first part creates the module. Adding a part that is already stored
+    /// has no effect, so two clients may upload the same module concurrently.
     Add { size: u64, offset: u64, part: ModulePart },
-    /// All of the module that began at that log index was found to fit its digest.
+    /// Marks the module whose upload started at log index `begun` as complete and verified against its digest.
     Complete { begun: u64 },
-    /// Somebody is about to apply an app with the module.
+    /// Restarts the module's retention period, because a client is about to apply an app that uses it.
     Hold,
-    /// All of the module that began at that log index is there, and does not fit its digest.
+    /// Removes the fully uploaded module whose upload started at log index `begun`, because it does not match its digest.
     Discard { begun: u64 },
-    /// Nobody needs the module that began at that log index any more.
+    /// Removes the module whose upload started at log index `begun`, because it is unreferenced and has expired.
     Forget { begun: u64 },
 }
 
 impl Module {
-    /// Number of bytes of code that are there.
+    /// Number of bytes of code that have been uploaded.
     pub fn stored(&self) -> u64 {
         self.parts.iter().map(|part| part.size).sum()
     }
@@ -71,7 +71,7 @@ impl fmt::Debug for ModulePart {
 }
 
 impl Fleet {
-    /// The modules of a spec, without those that are not here.
+    /// The modules that a spec references, skipping those that are not stored.
     pub fn modules_of<'a>(
         &'a self,
         spec: &'a AppSpec,
@@ -80,7 +80,7 @@ impl Fleet {
         digests.filter_map(move |digest| Some((digest, self.modules.get(&digest)?)))
     }
 
-    /// Modules that may go at `now`, each with the change for it.
+    /// The unreferenced modules that have expired at `now`, each with the change that removes it.
     pub fn expired_modules(&self, now: Timestamp) -> Vec<(ModuleDigest, ModuleChange)> {
         let old: Vec<_> = self.modules.iter().filter(|(_, module)| is_past_retention(module, now)).collect();
         if old.is_empty() {
@@ -109,21 +109,21 @@ impl Fleet {
             }
             ModuleChange::Hold => match self.modules.get_mut(&digest) {
                 Some(module) => Arc::make_mut(module).since = at.time,
-                None => return Err(stale("the module is gone")),
+                None => return Err(stale("the module no longer exists")),
             },
             ModuleChange::Discard { begun } => {
                 let module = self.module_mut(digest, *begun)?;
                 if module.is_whole || module.stored() != module.size {
-                    return Err(stale("the module is not known to be damaged"));
+                    return Err(stale("the module is incomplete or already verified"));
                 }
                 self.modules.remove(&digest);
             }
             ModuleChange::Forget { begun } => {
                 if !is_past_retention(self.module_mut(digest, *begun)?, at.time) {
-                    return Err(stale("somebody has asked for the module"));
+                    return Err(stale("the module was requested recently"));
                 }
                 if self.referenced_modules().contains(&digest) {
-                    return Err(stale("an app has the module"));
+                    return Err(stale("the module is used by an app"));
                 }
                 self.modules.remove(&digest);
             }
@@ -140,20 +140,21 @@ impl Fleet {
     ) -> Result<(), Rejection> {
         let max_part_size = size.min(MODULE_PART_BYTES_MAX as u64);
         if part.size == 0 || part.size > max_part_size || size > MODULE_BYTES_MAX as u64 {
-            return Err(stale("a part of a module is empty or too large"));
+            return Err(stale("the module part is empty or too large"));
         }
-        // A sender that has named a wrong size must not keep others from bringing the module.
+        // A client that declared the wrong size must not prevent others from uploading the module.
         let is_started = |module: &Arc<Module>| module.is_whole || module.size == size;
         if offset == 0 && !self.modules.get(&digest).is_some_and(is_started) {
             self.begin_module(at, digest, size)?;
         }
-        let module = self.modules.get_mut(&digest).ok_or_else(|| stale("the module has not begun"))?;
+        let module =
+            self.modules.get_mut(&digest).ok_or_else(|| stale("the module upload has not started"))?;
         let stored = module.stored();
         if module.size != size {
-            return Err(stale("the module has another size"));
+            return Err(stale("the module has a different size"));
         }
         if offset > stored || offset == stored && stored + part.size > size {
-            return Err(stale("the module is shorter"));
+            return Err(stale("the part leaves a gap or extends past the end of the module"));
         }
         let module = Arc::make_mut(module);
         module.since = at.time;
@@ -174,7 +175,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Lets a plan count a module as present that will be brought before the plan is carried out.
+    /// Marks a module as present in a dry run, because it will be uploaded before the plan is executed.
     pub fn expect_module(&mut self, digest: ModuleDigest, size: u64) -> Result<(), Rejection> {
         let at = LogPosition { index: self.index, time: self.time, wall_time: self.wall_time(self.time) };
         if !self.modules.contains_key(&digest) {
@@ -201,10 +202,10 @@ impl Fleet {
         }
     }
 
-    /// Modules that a version of an app names which is still kept, or still on a node.
+    /// The modules that are referenced by any app version that is still in a history or still on a node.
     pub fn referenced_modules(&self) -> BTreeSet<ModuleDigest> {
         let on_nodes = self.generations.values().map(|generation| &generation.spec);
-        // Those of a backup never were generations.
+        // History entries that were restored from a backup have no generation.
         let past = self.apps.values().flat_map(|app| &app.history);
         let past = past.filter(|entry| entry.generation == GenerationId(0)).map(|entry| &entry.spec);
         on_nodes.chain(past).flat_map(|spec| &spec.filter).filter_map(flotilla_spec::Filter::module).collect()

@@ -1,4 +1,4 @@
-//! The part of a fleet that one node needs to serve on by itself.
+//! The subset of a fleet's state that one node needs to keep serving without the cluster.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -7,8 +7,8 @@ use flotilla_spec::AppName;
 use super::{App, Desired, Fleet, Generation, GenerationId, GenerationState, NodeId, PortId};
 
 impl Fleet {
-    /// The assignments of `node`, everything that serving them needs, and the members. Keys and secrets stay encrypted.
-    /// Events, answered requests and the apps of other nodes are left out.
+    /// The assignments of `node`, everything needed to serve them, and the members. Keys and secrets stay encrypted.
+    /// Events, cached request results and the apps of other nodes are omitted.
     pub fn node_view(&self, node: NodeId) -> Self {
         let assignments = self.assignments.get(&node).cloned().unwrap_or_default();
         let names: BTreeSet<&AppName> = assignments.keys().map(|(app, _)| app).collect();
@@ -18,10 +18,10 @@ impl Fleet {
             cluster: self.cluster.clone(),
             trust: self.trust.clone(),
             teams: self.teams.for_apps(&names),
-            // All of them: a listener with `tls = {}` chooses among all certificates of the fleet.
+            // Include all certificates: a listener with `tls = {}` may select any of them.
             certificates: self.certificates.clone(),
             root: self.root.clone(),
-            // Every node answers the challenges of open ACME orders.
+            // Every node responds to the challenges of open ACME orders.
             issuer: self.issuer.clone(),
             orders: self.orders.clone(),
             members: self.members.clone(),
@@ -60,9 +60,10 @@ impl Fleet {
         view
     }
 
-    /// This view, completed from `other`, an earlier state of the same cluster. `None` if there is nothing to add.
+    /// Fills in what this node view lacks from `other`, an earlier state of the same cluster. `None` if there is
+    /// nothing to add.
     ///
-    /// Version 0.2 left the certificates out of [`Fleet::node_view`], and a module is missing if its file was damaged.
+    /// Version 0.2 omitted the certificates from [`Fleet::node_view`], and a module is missing if its file was corrupt.
     pub fn completed_from(&self, other: &Self) -> Option<Self> {
         if self.cluster.id != other.cluster.id {
             return None;

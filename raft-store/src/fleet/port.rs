@@ -1,6 +1,6 @@
-//! Ports of nodes: which apps hold them, and how a free one is chosen.
+//! Node ports: which apps own them, and how a free one is allocated.
 //!
-//! Ports are chosen inside `apply` and nowhere else, so two leaders cannot give the same port twice.
+//! Ports are allocated only inside `apply`, so two leaders cannot allocate the same port twice.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +15,7 @@ use crate::{Rejection, SchemaVersion};
 
 type PortKey = (NodeId, PortId);
 
-/// A port of a node. A UDP port is another one than the TCP port with the same number.
+/// A port of a node. A UDP port is distinct from the TCP port with the same number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PortId {
     pub is_udp: bool,
@@ -31,7 +31,7 @@ impl PortId {
         Self { is_udp: true, number }
     }
 
-    /// The port that an entry of a spec has on a node, which has chosen `number` if the entry names none.
+    /// The port with the protocol of `listen` and the given `number`, which is either set by the spec or allocated.
     pub fn of(listen: &Listen, number: u16) -> Self {
         Self { is_udp: listen.protocol == Protocol::Udp, number }
     }
@@ -49,11 +49,11 @@ type OwnedHost = (String, AppName);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PortOwners {
     pub apps: BTreeSet<AppName>,
-    /// Owner of each host name that clients may ask for on the port, see [`flotilla_spec::claims`].
+    /// The app that owns each host name on the port; see [`flotilla_spec::claims`].
     pub hosts: BTreeMap<String, AppName>,
-    /// Host names that generations of several apps claim there, each with all those apps. The newest generation
-    /// decides who owns the name, on the node too; an older one serves the name until the newest does, and again when
-    /// the newest has gone.
+    /// Host names that are moving between apps, each with all apps that have a generation claiming it. The newest
+    /// generation determines the owner, both here and on the node. An older generation serves the name until the newest
+    /// one does, and again if the newest one is removed.
     pub moving: BTreeMap<String, BTreeSet<AppName>>,
 }
 
@@ -68,7 +68,7 @@ impl PortOwners {
         self.apps.iter().find(|holder| *holder != app)
     }
 
-    /// Gives a host name to the newest generation in `claims`, which lists all that claim it.
+    /// Assigns a host name to the newest generation in `claims`, which must list all generations that claim it.
     fn assign_host(&mut self, host: &str, mut claims: Vec<(GenerationId, AppName)>) {
         claims.sort_unstable();
         match claims.last() {
@@ -84,19 +84,19 @@ impl PortOwners {
     }
 }
 
-/// Ports that the command at hand takes, collected before it changes anything.
+/// The ports that the current command claims, collected before it changes any state.
 #[derive(Default)]
 pub(super) struct PortClaims {
-    /// Holders of each port, with the `listen` entry of one of them; the entries of all are alike.
+    /// The owners of each port, with the `listen` entry of one of them; all owners have matching entries.
     taken: BTreeMap<PortKey, (PortOwners, Listen)>,
-    /// An app with HTTP/3 on each port that has it.
+    /// For each port with HTTP/3 enabled, one app that enables it.
     http3: BTreeMap<(NodeId, u16), AppName>,
-    /// New spec of each app that the command changes, and the nodes where it will be.
+    /// The new spec of each app that the command changes, and the nodes that it will be placed on.
     changed: BTreeMap<AppName, (Arc<AppSpec>, BTreeSet<NodeId>)>,
-    /// Host names that one changed app takes from another: taker, giver.
+    /// Host names that move between two changed apps, keyed by (next owner, previous owner).
     host_moves: BTreeMap<(AppName, AppName), HostMove>,
-    /// The lowest port of each node that may be free, for entries of UDP, those with HTTP/3 and the others. Without it, a
-    /// command for a thousand apps would look at the first thousand ports a thousand times.
+    /// The lowest port that may be free on each node, tracked separately for UDP, HTTP/3 and other listeners. Without
+    /// it, a command with a thousand apps would scan the first thousand ports a thousand times.
     lowest_free: BTreeMap<(NodeId, [bool; 2]), u16>,
     /// Apps that the command restores from a backup.
     pub(super) restored: BTreeSet<AppName>,
@@ -133,8 +133,8 @@ impl PortClaims {
         }
     }
 
-    /// Finds an app that takes a name from one which, directly or through others, takes a name from it. The giver of
-    /// a name waits for its taker, so the apps of such a circle would wait for each other.
+    /// Finds a host move that is part of a cycle of moves between apps. The previous owner of a host name waits for the
+    /// next owner, so the apps in such a cycle would deadlock.
     fn find_move_cycle(&self) -> Option<(&(AppName, AppName), &HostMove)> {
         let next_owners = |previous_owner: &AppName| {
             let previous_owner = previous_owner.clone();
@@ -163,8 +163,8 @@ impl Fleet {
         self.claim_ports(&mut claims, node, spec)
     }
 
-    /// Claims the ports that a spec names. A command does this for all of its apps first, so that no chosen port gets
-    /// in the way of a fixed one.
+    /// Claims the fixed ports of a spec. A command does this for all of its apps first, so that no dynamically
+    /// allocated port conflicts with a fixed one.
     pub(super) fn claim_fixed_ports(
         &self,
         claims: &mut PortClaims,
@@ -179,7 +179,7 @@ impl Fleet {
             }
             let key = (node, PortId::of(listen, port));
             if claims.taken.get(&key).is_some_and(|(owners, _)| owners.apps.contains(&spec.name)) {
-                // An assignment can have a port only once.
+                // An assignment cannot use the same port twice.
                 return Err(Rejection::PortTaken {
                     port,
                     node: member.name.clone(),
@@ -229,9 +229,9 @@ impl Fleet {
         Err(Rejection::CannotShare { port: *port, node: self.node_name(*node), app, owner, why: reason })
     }
 
-    /// Checks whether an app may have a port that others hold, and returns the host names that it takes from apps
-    /// which give them up. The error names the app that stands in the way and the reason; the reason is `None` if
-    /// both apps want all names that nobody else claims.
+    /// Checks whether an app may share a port with its current owners, and returns the host names that it takes over
+    /// from apps that release them. The error holds the conflicting app and the reason, which is `None` if both apps
+    /// claim the catch-all host.
     fn check_shared(
         &self,
         claims: &PortClaims,
@@ -245,14 +245,14 @@ impl Fleet {
         let held = self.ports.get(&key).map(Arc::as_ref);
         let taken = claims.taken.get(&key);
         let is_catch_all = hosts.iter().all(|host| host == ANY_HOST);
-        // Members before 0.3 need equal TLS settings too, and cannot change settings together.
+        // Members before 0.3 also require equal TLS settings, and cannot change the settings of several apps at once.
         let is_strict = self.supported_schema_version() < SchemaVersion::V0_3;
         let differ = |other: &Listen| {
             flotilla_spec::settings_mismatch(listen, other)
                 .or_else(|| flotilla_spec::tls_mismatch(listen, other).filter(|_| is_strict))
         };
-        // All holders of the port agree with each other, so one of them speaks for all. One that this command does not
-        // change comes first: its settings stay.
+        // All owners of the port have matching settings, so comparing with one is enough. Prefer an owner that this
+        // command does not change, because its settings will remain.
         let is_unchanged =
             |holder: &&AppName| !is_strict && *holder != app && !claims.changed.contains_key(*holder);
         let unchanged_owner = held.and_then(|owners| owners.apps.iter().find(is_unchanged));
@@ -297,8 +297,8 @@ impl Fleet {
         Ok(moves)
     }
 
-    /// Apps that have the UDP port of an entry for something else: for datagrams if the entry has HTTP/3, and the other
-    /// way round. Those who leave count until they have left, because a socket serves one of the two.
+    /// The apps that use a listener's UDP port in a conflicting way: for plain UDP if the listener has HTTP/3, and vice
+    /// versa. Draining generations count until they are removed, because a socket can serve only one of the two.
     fn udp_conflicts<'a>(
         &'a self,
         claims: &'a PortClaims,
@@ -319,8 +319,8 @@ impl Fleet {
         held.chain(for_datagrams).chain(for_http3)
     }
 
-    /// Whether an app gives a host name up, so that it has the name only until its wanted generation takes its
-    /// traffic.
+    /// Whether an app is releasing a host name, so that it keeps the name only until its wanted generation takes over
+    /// its traffic.
     fn releases_host(&self, claims: &PortClaims, key: PortKey, app: &AppName, host: &str) -> bool {
         if let Some((spec, placed)) = claims.changed.get(app) {
             let entries = spec.listen.iter().filter(|listen| PortId::of(listen, listen.port) == key.1);
@@ -330,7 +330,7 @@ impl Fleet {
         self.has_forward_rollout(app) && !self.wants_host(key, app, host)
     }
 
-    /// Whether the rollout to an app's wanted generation is under way, paused or complete; false for a deleted app.
+    /// Whether the rollout to an app's wanted generation is progressing, paused or completed; false for a deleted app.
     fn has_forward_rollout(&self, app: &AppName) -> bool {
         let is_deleted = self.apps.get(app).is_none_or(|record| record.deleted);
         let is_forward = self.newest_rollout(app).is_some_and(|(_, rollout)| match rollout.state {
@@ -350,8 +350,8 @@ impl Fleet {
         entries.any(|(_, spec, listen)| flotilla_spec::claims(spec, listen).contains(host))
     }
 
-    /// The apps that will get host names which `app` still serves and gives up with its wanted generation, with one
-    /// such name each. `app` may wait for these apps, because none of them waits for it.
+    /// The apps that will take over host names which `app` still serves but its wanted generation releases, each with
+    /// one such name. `app` can safely wait for these apps, because none of them waits for it.
     pub fn next_host_owners(&self, app: &AppName) -> BTreeMap<AppName, String> {
         let wanted = |app: &AppName| self.apps.get(app).map(|record| record.wanted);
         let mut next_owners = self.all_next_host_owners(app);
@@ -377,7 +377,7 @@ impl Fleet {
         next_owners
     }
 
-    /// Host names that older generations of an app claim and that another app has by now, with that app.
+    /// The host names that older generations of an app claim but another app has taken over, each with that app.
     pub(super) fn lost_hosts(&self, app: &AppName) -> BTreeMap<String, AppName> {
         let lost = self.moving_hosts_of(app).flat_map(|(key, owners, host)| {
             let others = owners.claimants(host).filter(move |other| *other != app);
@@ -408,7 +408,7 @@ impl Fleet {
         })
     }
 
-    /// Whether the node is asked to serve a generation of the app that claims the host name.
+    /// Whether the node is assigned to serve a generation of the app that claims the host name.
     fn serves_host(&self, key: PortKey, app: &AppName, host: &str) -> bool {
         let serves = |generation| {
             self.assignment(key.0, app, generation)
@@ -435,7 +435,7 @@ impl Fleet {
         })
     }
 
-    /// The newest generation of an app that claims each host name on a port.
+    /// For each host name that an app claims on a port, the newest generation that claims it.
     fn host_claims_at(&self, key: PortKey, app: &AppName) -> BTreeMap<String, GenerationId> {
         let entries = self.listeners_at(key, app);
         let claims = entries.flat_map(|(generation, spec, listen)| {
@@ -444,8 +444,8 @@ impl Fleet {
         claims.collect()
     }
 
-    /// Claims a port for each entry of `spec.listen`. An entry with port 0 keeps the port that it has on the node
-    /// already, or else gets the one that a restore has reserved, or else the lowest free one of the node's pool.
+    /// Claims a port for each entry of `spec.listen`. An entry with port 0 keeps its current port on the node, or else
+    /// gets the one that a restore reserved, or else the lowest free port in the node's pool.
     pub(super) fn claim_ports(
         &self,
         claims: &mut PortClaims,
@@ -508,8 +508,8 @@ impl Fleet {
         Ok(ports)
     }
 
-    /// The lowest port of the node's pool that nobody holds, that the entry can have, and that `fits`. A port that a
-    /// restore has reserved is the last resort.
+    /// The lowest port in the node's pool that is unused, usable for `listen`, and accepted by `fits`. A port that a
+    /// restore reserved is the last resort.
     pub(super) fn find_free_port(
         &self,
         node: NodeId,
@@ -537,14 +537,14 @@ impl Fleet {
         })
     }
 
-    /// Ports from `from` to the one numbered `to` that apps hold on a node, in ascending order.
+    /// The ports in use by apps on a node, from `from` up to and including number `to`, in ascending order.
     fn held_ports_between(&self, node: NodeId, from: PortId, to: u16) -> impl Iterator<Item = u16> {
         let last = PortId { number: to, ..from };
         let held = (from <= last).then(|| self.ports.range((node, from)..=(node, last)));
         held.into_iter().flatten().map(|((_, port), _)| port.number)
     }
 
-    /// Records the ports of an assigned generation as held; `ports` has one for each entry of `spec.listen`.
+    /// Records the ports of an assigned generation as in use; `ports` has one for each entry of `spec.listen`.
     pub(super) fn hold_ports(&mut self, node: NodeId, spec: &AppSpec, ports: &[u16]) {
         let app = &spec.name;
         for (listen, port) in spec.listen.iter().zip(ports) {
@@ -564,7 +564,7 @@ impl Fleet {
         }
     }
 
-    /// Frees those of `ports` that no other generation of the app uses on the node.
+    /// Releases each of `ports` that no other generation of the app uses on the node.
     pub(super) fn release_ports(&mut self, node: NodeId, spec: &AppSpec, ports: &[u16]) {
         let app = &spec.name;
         for (listen, port) in spec.listen.iter().zip(ports) {
@@ -589,7 +589,7 @@ impl Fleet {
         }
     }
 
-    /// Decides anew which app owns each of `hosts` on a port. `app` is considered even if it has no claim yet.
+    /// Recomputes which app owns each of `hosts` on a port. `app` is considered even if it has no recorded claim yet.
     fn reassign_hosts(&mut self, key: PortKey, app: &AppName, hosts: &BTreeSet<String>) {
         if hosts.is_empty() {
             return;
@@ -613,8 +613,8 @@ impl Fleet {
         }
     }
 
-    /// Computes from the assignments what the port table must be: every port of every assignment. Fails if the wanted
-    /// generations of two apps claim the same host name.
+    /// Rebuilds the port table from the ports of all assignments. Fails if the wanted generations of two apps claim the
+    /// same host name.
     pub(crate) fn held_ports(&self) -> Result<OrdMap<PortKey, Arc<PortOwners>>, String> {
         let mut held: BTreeMap<PortKey, BTreeMap<AppName, BTreeMap<String, GenerationId>>> = BTreeMap::new();
         for (node, assignments) in &self.assignments {
@@ -646,7 +646,7 @@ impl Fleet {
                 let wanted: Vec<_> = claims.iter().filter(is_wanted).map(|(_, app)| app).collect();
                 if let [one, other, ..] = wanted[..] {
                     return Err(format!(
-                        "host {host} of port {} of node {node} is wanted by {one} and {other}",
+                        "host {host} on port {} of node {node} is claimed by both {one} and {other}",
                         port.number
                     ));
                 }

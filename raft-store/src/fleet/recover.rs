@@ -1,4 +1,4 @@
-//! Turns a fleet into that of a new cluster, for `cluster recover` on one of its members.
+//! Converts a fleet into the state of a new cluster, when `cluster recover` runs on one of its members.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,25 +8,25 @@ use super::{
 };
 use crate::{Identity, SchemaVersion};
 
-/// Most earlier clusters of a fleet that are remembered, the latest last. Their members are told where the fleet is
-/// now.
+/// Maximum number of former cluster ids that a fleet retains. Members of those clusters are redirected to the recovered
+/// cluster.
 pub const FORMER_MAX: usize = 16;
-/// How long a former member of a cluster with mTLS may return with its key.
+/// How long a former member of a cluster with mTLS may rejoin with its key.
 const REJOIN_BY_KEY_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
-/// How long a node with an empty disk may join from the address of a former member. An address proves less than a key,
-/// and may soon belong to another machine.
+/// How long a node with an empty disk may join from the address of a former member. An address is weaker evidence than
+/// a key, and may soon be reassigned to another machine.
 const REJOIN_BY_ADDRESS_TTL: Duration = Duration::from_secs(3600);
 
 impl Cluster {
-    /// Id of the cluster in which the certificate authority was made.
+    /// Id of the original cluster, in which the CA was created.
     pub fn first_id(&self) -> &ClusterId {
         self.formerly.first().unwrap_or(&self.id)
     }
 }
 
 impl Fleet {
-    /// The same apps with their generations, under another cluster id and with `founder` as the only member. The other
-    /// members get their settings, apps and ports back when they return.
+    /// Returns a fleet with the same apps and generations, a new cluster id, and `survivor` as its only member. The
+    /// other members get their settings, apps and ports back when they rejoin.
     pub fn recovered(&self, index: u64, time: Timestamp, survivor: &Identity) -> Self {
         let mut fleet = self.clone();
         fleet.index = index;
@@ -42,14 +42,14 @@ impl Fleet {
             .copied()
             .filter(|node| *node != survivor.node && fleet.member(*node).is_ok())
             .collect();
-        // Members of older versions would drop this record from a snapshot, and must be able to return.
+        // Members of older versions would drop this record from a snapshot, and they must be able to rejoin.
         if self.supported_schema_version() >= SchemaVersion::V0_3 {
             fleet.record_recovery(RecoveryPoint { index: self.index, time: at.wall_time }, &others);
         }
         for node in others {
             fleet.invite_to_rejoin(at, node);
             let result = fleet.set_availability(at, node, Availability::Left);
-            debug_assert!(result.is_ok(), "a member may leave: {result:?}");
+            debug_assert!(result.is_ok(), "failed to remove a member: {result:?}");
         }
         fleet.pause_unpromoted_rollouts(at);
         let name = fleet.node_name(survivor.node);
@@ -58,7 +58,7 @@ impl Fleet {
         fleet
     }
 
-    /// Whether a recovery removed `node`, and its invitation to return has neither expired nor been revoked.
+    /// Whether a recovery removed `node`, and its invitation to rejoin has neither expired nor been revoked.
     pub fn has_rejoin_invitation(&self, node: NodeId) -> bool {
         let [by_key, _] = rejoin_invitation_names(node);
         let is_recent = |last: RecoveryPoint| self.wall_time(self.time).since(last.time) < REJOIN_BY_KEY_TTL;
@@ -92,7 +92,7 @@ impl Fleet {
             };
             Arc::make_mut(&mut self.recovery).expected.insert(*node, expected);
         }
-        // Clients and balancers know the ports that were allocated for `port = 0`.
+        // Clients and balancers depend on the ports that were allocated for `port = 0`.
         for (name, app) in self.apps.clone().into_iter().filter(|(_, app)| !app.deleted) {
             let mut ports = self.port_reservations.get(&name).cloned().unwrap_or_default();
             ports.extend(self.allocated_ports(&name, app.serving.unwrap_or(app.wanted)));
@@ -102,7 +102,8 @@ impl Fleet {
         }
     }
 
-    /// The last node would become the canary, and that would complete the rollout without its promotion.
+    /// Pauses rollouts that need a manual promotion. Otherwise the only remaining node would become the canary, which
+    /// would complete the rollout without the promotion.
     fn pause_unpromoted_rollouts(&mut self, at: LogPosition) {
         for ((app, generation), rollout) in self.rollouts.clone() {
             let is_manual = self.generation(&app, generation).is_ok_and(|new| !new.spec.rollout.auto_promote);
@@ -111,7 +112,7 @@ impl Fleet {
             if is_manual && is_unpromoted && rollout.from.is_some() {
                 let reason = "the cluster was recovered; resume the rollout when its nodes are back";
                 let paused = self.pause(at, &app, generation, reason);
-                debug_assert!(paused.is_ok(), "a progressing rollout can be paused: {paused:?}");
+                debug_assert!(paused.is_ok(), "failed to pause a progressing rollout: {paused:?}");
             }
         }
     }

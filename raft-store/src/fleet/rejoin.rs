@@ -1,7 +1,7 @@
-//! Members that return under a new id, and alarms about the stores that they set aside.
+//! Members that rejoin under a new id, and alarms about the stores that they moved aside.
 //!
-//! A node whose store is older, damaged or diverged must never vote under its old id again. It is still the same machine
-//! to the operator, so its new id takes over everything that was decided for the old one.
+//! A node whose store is stale, corrupt or diverged must never vote under its old id again. To the operator it is still
+//! the same machine, so its new id inherits all settings and assignments of the old one.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,16 +17,16 @@ use super::{
 };
 use crate::Reply;
 
-/// Most alarms of a cluster. The oldest is dropped for a further one; its store stays on its node.
+/// Maximum number of alarms in a cluster. At the limit, a new alarm evicts the oldest, whose store remains on its node.
 pub const ALARMS_MAX: usize = 256;
 
-/// What a fleet remembers of recoveries and of members that returned under a new id. Stored as JSON.
+/// The fleet's record of recoveries and of members that rejoined under a new id. Stored as JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Recovery {
     /// The last `cluster recover`.
     pub last: Option<RecoveryPoint>,
-    /// Members that a recovery removed and that have not returned yet.
+    /// Members that a recovery removed and that have not rejoined yet.
     pub expected: BTreeMap<NodeId, ExpectedMember>,
     /// The id that replaced each former id.
     pub replaced: BTreeMap<NodeId, NodeId>,
@@ -40,11 +40,11 @@ pub struct Recovery {
 pub struct RecoveryPoint {
     /// Last log index of the predecessor that the recovered cluster has applied.
     pub index: u64,
-    /// Time of day of the recovery.
+    /// Wall-clock time of the recovery.
     pub time: Timestamp,
 }
 
-/// What the operator had set for a member, and what it served, when a recovery removed it.
+/// A member's operator settings and served apps at the time a recovery removed it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ExpectedMember {
@@ -53,7 +53,7 @@ pub struct ExpectedMember {
     pub apps: BTreeSet<AppName>,
 }
 
-/// A node set aside a store that had committed changes which the cluster lacks.
+/// Reports that a node moved aside a store with committed changes that the cluster does not have.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Alarm {
@@ -61,45 +61,45 @@ pub struct Alarm {
     pub node: String,
     /// Name of the store's directory in the node's data directory, such as `lost-1`.
     pub store: String,
-    /// Time of day when the alarm was raised.
+    /// Wall-clock time at which the alarm was raised.
     pub time: Timestamp,
 }
 
-/// A node that joins in place of an earlier id of its own.
+/// A node that joins under a new id, replacing its former id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplaceMember {
-    /// A current member, or one that is [expected](Recovery::expected).
+    /// The id of a current member, or of one that is [expected](Recovery::expected) to rejoin.
     pub former: NodeId,
     pub member: Member,
-    /// The keys of the node; `None` in an open cluster.
+    /// The keys of the node; `None` in a cluster without mTLS.
     pub key: Option<NodeKey>,
     /// Name of the invitation that the node used; `None` if it needs none.
     pub invitation: Option<String>,
-    /// Name of the store that the node set aside, if that had diverged from the cluster. Raises an alarm.
+    /// Name of the store that the node moved aside, if that store had diverged from the cluster. Raises an alarm.
     pub diverged_store: Option<String>,
 }
 
 impl Recovery {
     /// The newest id of the node that once had the id `node`.
     pub fn current_id(&self, node: NodeId) -> NodeId {
-        // Ids are log indexes, so each step rises and the walk ends.
+        // Ids are log indexes, so they increase with each step and the recursion terminates.
         self.replaced.get(&node).map_or(node, |newer| self.current_id(*newer))
     }
 
-    /// Whether `node` has replaced an earlier id, and so began with all of its apps.
+    /// Whether `node` replaced a former id, and therefore started with that id's apps.
     pub fn has_rejoined(&self, node: NodeId) -> bool {
         self.replaced.values().any(|newer| *newer == node)
     }
 }
 
 impl Fleet {
-    /// The member of this name that a recovery removed and that has not returned yet.
+    /// The member with this name that a recovery removed and that has not rejoined yet.
     pub fn expected_member(&self, name: &str) -> Option<NodeId> {
         let is_named = |node: &&NodeId| self.members.get(*node).is_some_and(|member| member.name == name);
         self.recovery.expected.keys().rev().find(is_named).copied()
     }
 
-    /// Ends the membership of the former id and admits the node under a new one, all or nothing.
+    /// Atomically ends the membership of the former id and admits the node under a new one.
     pub(super) fn replace_member(&mut self, at: LogPosition, change: &ReplaceMember) -> ApplyResult {
         let mut next = self.clone();
         next.try_replace_member(at, change)?;
@@ -134,7 +134,7 @@ impl Fleet {
         Ok(Reply::Done)
     }
 
-    /// Makes `former` a member that has left, and returns what the operator had set for it. Its assignments stay.
+    /// Marks `former` as having left, and returns its operator settings. Its assignments are not removed.
     fn retire_member(&mut self, at: LogPosition, former: NodeId) -> Result<MemberSettings, crate::Rejection> {
         if let Some(expected) = Arc::make_mut(&mut self.recovery).expected.remove(&former) {
             let drain = (expected.availability == Availability::Draining).then_some(Drain {
@@ -175,7 +175,7 @@ impl Fleet {
         }
     }
 
-    /// Gives a node the apps that it had before a recovery, in the versions that serve now.
+    /// Assigns a node the apps that it had before a recovery, at their currently serving generations.
     fn reassign_apps(&mut self, at: LogPosition, node: NodeId, apps: &BTreeSet<AppName>) {
         for name in apps {
             let serving = self.apps.get(name).filter(|app| !app.deleted).and_then(|app| app.serving);
@@ -210,7 +210,7 @@ impl Fleet {
         self.record_event(at, None, Some(NodeId(at.index)), message);
     }
 
-    /// Clears alarms. Ids that are not raised are ignored, so that a repeated command succeeds.
+    /// Clears alarms. Unknown ids are ignored, so the command is idempotent.
     pub(super) fn clear_alarms(&mut self, at: LogPosition, ids: &[u64]) -> ApplyResult {
         for id in ids {
             if Arc::make_mut(&mut self.recovery).alarms.remove(id).is_some() {
@@ -221,7 +221,7 @@ impl Fleet {
     }
 }
 
-/// What the operator has set for a member.
+/// The settings that an operator has made for a member.
 type MemberSettings = (Availability, Option<Drain>, VoterPreference);
 
 #[cfg(test)]
@@ -247,7 +247,7 @@ mod tests {
         result
     }
 
-    /// Two members. The second is demoted, runs an app on a chosen port, and reloads a balancer.
+    /// A fleet of two members. The second is demoted, runs an app on an allocated port, and manages an nginx balancer.
     fn fleet() -> Fleet {
         let mut fleet = Fleet::default();
         let (id, name) = (ClusterId("a".to_owned()), "fra".to_owned());

@@ -35,7 +35,7 @@ pub struct DeferredBalancer {
     pub balancer: Balancer,
 }
 
-/// Ports that the allocator prefers for restored apps and avoids for all others. A reservation ends with its app.
+/// Ports that the allocator prefers for restored apps and avoids for all others. A reservation is removed with its app.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PortReservations {
     by_app: OrdMap<AppName, Arc<PortsByNode>>,
@@ -65,8 +65,8 @@ impl PortReservations {
         }
     }
 
-    /// The port for entry `entry` of an app's `listen` on a node. A node that did not have the app gets the port of
-    /// another node, unless that port is reserved there for another app.
+    /// The reserved port for index `entry` of an app's `listen` on a node. A node that did not have the app gets the
+    /// port that another node had, unless that port is reserved on this node for another app.
     pub(super) fn preferred(&self, app: &AppName, node: &str, entry: usize) -> Option<u16> {
         let by_node = self.get(app)?;
         if let Some(ports) = by_node.get(node) {
@@ -81,7 +81,7 @@ impl PortReservations {
         !self.by_port.is_empty() && self.first_node_from(port, "").is_some()
     }
 
-    /// The first node, from `node` on in the order of names, on which the port is reserved.
+    /// The first node name, in sort order and starting at `node`, on which the port is reserved.
     fn first_node_from(&self, port: u16, node: &str) -> Option<&str> {
         let next = self.by_port.range((port, node.to_owned(), String::new())..).next();
         next.filter(|(found, ..)| *found == port).map(|(_, node, _)| node.as_str())

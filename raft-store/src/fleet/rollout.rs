@@ -1,7 +1,7 @@
-//! Rollouts: how far each node is on the way from one generation to the next.
+//! Rollouts: the progress of each node from one generation of an app to the next.
 //!
-//! This file applies what the coordinator decided and decides nothing: when a node counts as ready, and when to turn
-//! back, is the coordinator's plan. A command that no longer fits is refused as stale.
+//! This module only applies the coordinator's decisions, such as when a node counts as ready and when to roll back. A
+//! command that no longer matches the state is rejected as stale.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -12,70 +12,70 @@ use super::{
 };
 use crate::Rejection;
 
-/// The way of an app from one generation to the next, node by node.
+/// The transition of an app from one generation to the next, node by node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rollout {
-    /// The generation that completed last; `None` if none has. It serves until the new one does, and a rollback
-    /// returns to it. It stays asked to serve, warm behind the new one, until the rollout has finished.
+    /// The generation that completed last; `None` if none has. It serves until the new one does, and a rollback returns
+    /// to it. It stays assigned to serve, as a warm standby, until the rollout has finished.
     pub from: Option<GenerationId>,
     pub state: RolloutState,
     pub steps: BTreeMap<NodeId, Step>,
     pub started: Timestamp,
-    /// When a step last moved up. `progress_deadline` of the spec counts from here.
+    /// When a step last advanced. The spec's `progress_deadline` is measured from this time.
     pub progressed: Timestamp,
-    /// Why the rollout failed, paused or went back; empty while all is well.
+    /// Why the rollout failed, paused or rolled back; empty otherwise.
     pub reason: String,
-    /// How far a user has told the rollout to go on.
+    /// Whether, and how far, a user has promoted the rollout.
     pub promotion: Promotion,
 }
 
-/// What a user has said about a rollout going on. Only moves up.
+/// How far a user has promoted a rollout. Never decreases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Promotion {
-    /// The rollout goes on as the spec says: by itself, or not before it is promoted.
+    /// Not promoted: the rollout continues automatically or waits for a promotion, as the spec says.
     #[default]
     AsSpecified,
-    /// The rollout goes on where `auto_promote = false` made it wait.
+    /// The rollout continues past the point where `auto_promote = false` makes it wait.
     Promoted,
-    /// The rollout goes on without bakes and gates. It still waits until nodes are ready, and goes in waves.
+    /// The rollout skips bake times and gates. It still waits until nodes are ready, and proceeds in waves.
     Full,
 }
 
-/// What a user can tell a rollout to do.
+/// An action that a user can take on a rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RolloutAction {
-    /// Stop where the rollout stands; traffic stays as it is.
+    /// Pauses the rollout; the traffic split stays unchanged.
     Pause,
-    /// Go on in the direction that the rollout had. What failed is tried again, and bakes begin anew.
+    /// Resumes the rollout in its previous direction. Failed steps are retried, and bake times restart.
     Resume,
-    /// Go on where the rollout waits for a user.
+    /// Continues a rollout that is waiting for a manual promotion.
     Promote {
-        /// Whether to skip bakes and gates, too.
+        /// Whether to also skip bake times and gates.
         full: bool,
     },
-    /// Turn back, whatever the spec says.
+    /// Rolls back, regardless of the spec's settings.
     Abort,
 }
 
-/// How a rollout stands.
+/// The overall state of a rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RolloutState {
     Progressing,
-    /// The rollout stands where it stood until a user says more: it was told to stop, or it failed and may not turn
-    /// back by itself (`auto_rollback = false`, or it is a rollback already).
+    /// The rollout is halted until a user acts: either a user paused it, or it failed and must not roll back
+    /// automatically (`auto_rollback = false`, or it is already a rollback).
     Paused,
     RollingBack,
     RolledBack,
     Completed,
-    /// The rollout failed and there was nothing to go back to, so the generation is taken away. Or a node did not get
-    /// back in time; it is still asked to.
+    /// The rollout failed with no earlier generation to roll back to, so its generation is withdrawn. Or a node did not
+    /// finish rolling back in time, in which case it remains assigned to do so.
     Failed,
-    /// A later change of the app took the place of this rollout.
+    /// A later change to the app replaced this rollout.
     Superseded,
 }
 
 impl RolloutState {
-    /// Whether nothing more happens until the app is changed again.
+    /// Whether the state is final: nothing more happens until the app is changed again.
     pub fn is_finished(self) -> bool {
         match self {
             Self::Progressing | Self::Paused | Self::RollingBack => false,
@@ -84,22 +84,22 @@ impl RolloutState {
     }
 }
 
-/// How far one node has come in a rollout. Only moves up, share by share; only a resumed rollout tries again what
-/// failed.
+/// The progress of one node in a rollout. It only advances, one traffic share at a time; a failed step is retried only
+/// when the rollout is resumed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     Preparing {
         since: Timestamp,
     },
     Ready,
-    /// The node is asked to give the generation a share of the app's traffic.
+    /// The node is shifting a share of the app's traffic to the generation.
     Shifting {
         since: Timestamp,
         /// Share in percent, 1 to 100.
         percent: u8,
     },
-    /// The generation has its share on the node and bakes until `min_healthy` has passed and the gate lets it on. A
-    /// bake that was spoilt begins again, later.
+    /// The generation receives its share on the node and bakes until `min_healthy` has elapsed and the gate passes. An
+    /// interrupted bake restarts with a later `since`.
     Monitoring {
         since: Timestamp,
         percent: u8,
@@ -119,7 +119,7 @@ impl Rollout {
 }
 
 impl Step {
-    /// Order of the steps: stage, share, and whether the share has been reached.
+    /// Sort key of the step: stage, traffic share, and whether that share has been reached.
     fn rank(&self) -> (u8, u8, bool) {
         match self {
             Self::Preparing { .. } => (0, 0, false),
@@ -141,8 +141,8 @@ impl Step {
         }
     }
 
-    /// The share of the app's traffic on the node that the generation is asked to take, in percent; `None` if none
-    /// yet.
+    /// The percentage of the app's traffic on the node that is assigned to the generation; `None` if none is assigned
+    /// at this step.
     pub fn share(&self) -> Option<u8> {
         match self {
             Self::Shifting { percent, .. } | Self::Monitoring { percent, .. } => Some(*percent),
@@ -151,7 +151,7 @@ impl Step {
         }
     }
 
-    /// When the step began; `None` for a step from whose beginning nothing is measured.
+    /// When the step started; `None` for steps that are not timed.
     pub fn since(&self) -> Option<Timestamp> {
         match self {
             Self::Preparing { since } | Self::Shifting { since, .. } | Self::Monitoring { since, .. } => {
@@ -161,7 +161,7 @@ impl Step {
         }
     }
 
-    /// Begins the step anew at `time`: what went before a pause says nothing about what comes after it.
+    /// Restarts the step at `time`, because observations from before a pause do not apply after it.
     fn restart(&mut self, time: Timestamp) {
         match self {
             Self::Preparing { since } | Self::Shifting { since, .. } | Self::Monitoring { since, .. } => {
@@ -174,7 +174,7 @@ impl Step {
 }
 
 impl Fleet {
-    /// The rollout to the generation that the app's user asked for last.
+    /// The rollout to the app's wanted (most recently requested) generation.
     pub fn newest_rollout(&self, app: &AppName) -> Option<(GenerationId, &Arc<Rollout>)> {
         let wanted = self.apps.get(app)?.wanted;
         Some((wanted, self.rollouts.get(&(app.clone(), wanted))?))
@@ -194,18 +194,18 @@ impl Fleet {
             let step =
                 rollout.steps.get_mut(node).ok_or_else(|| stale("the node is not part of the rollout"))?;
             if to.share().is_some_and(|percent| !(1..=100).contains(&percent)) {
-                return Err(stale("a share is 1 to 100 percent"));
+                return Err(stale("the traffic share must be 1 to 100 percent"));
             }
             let is_forward = to.rank() > step.rank();
             if !is_forward && !step.restarts_bake(to) {
-                return Err(stale("the node is that far already"));
+                return Err(stale("the node has already reached that step"));
             }
             if is_forward {
                 rollout.progressed = rollout.progressed.max(at.time);
             }
             step.clone_from(to);
         }
-        // A first generation takes all traffic everywhere, so it is enough to tell when it serves.
+        // A first generation takes all traffic on every node, so a single event on completion is enough.
         if rollout.from.is_some()
             && let Some(progress) = self.describe_steps(steps, why)
         {
@@ -224,7 +224,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Describes in words the shares that begin and the nodes that are done; `None` if there are neither.
+    /// Describes, for an event, the nodes that start shifting traffic and those that are done; `None` if there are neither.
     fn describe_steps(&self, steps: &[(NodeId, Step)], reason: &str) -> Option<String> {
         let mut shares: BTreeMap<u8, Vec<String>> = BTreeMap::new();
         let mut done = Vec::new();
@@ -261,7 +261,7 @@ impl Fleet {
                 self.withdraw(at, app, other);
             }
         }
-        // A node that was down all the time is asked to serve as soon as it returns.
+        // A node that was down for the whole rollout must serve the generation as soon as it is back up.
         let nodes: Vec<NodeId> = self.nodes_of(app, generation).collect();
         for node in nodes {
             self.raise_traffic_share(at, node, app, generation, 100);
@@ -276,8 +276,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Turns a rollout back. That takes one commit: the older generation is still asked to serve, so asking for the
-    /// newer one to drain gives the traffic back to it.
+    /// Rolls back a progressing rollout. This takes a single commit: the older generation is still assigned to serve,
+    /// so draining the newer one returns the traffic to it.
     pub(super) fn roll_back_rollout(
         &mut self,
         at: LogPosition,
@@ -316,8 +316,8 @@ impl Fleet {
                 let message = format!("generation {generation} goes back to {from}: {reason}{lost}");
                 self.record_event(at, Some(app), None, message);
             }
-            // Only this generation is withdrawn: what a superseded rollout may have left serving somewhere is better
-            // than nothing.
+            // Withdraw only this generation: anything that a superseded rollout left serving is better than serving
+            // nothing.
             None => {
                 self.withdraw(at, app, generation);
                 self.finish_rollout(app, generation, RolloutState::Failed);
@@ -353,7 +353,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Pauses a rollout, whether it goes forward or back.
+    /// Pauses a rollout that is progressing or rolling back.
     pub(super) fn pause(
         &mut self,
         at: LogPosition,
@@ -379,7 +379,7 @@ impl Fleet {
         );
     }
 
-    /// Applies what a user tells the newest rollout of an app. Saying it twice changes nothing.
+    /// Applies a user's action to the newest rollout of an app. Repeating an action changes nothing.
     pub(super) fn control_rollout(
         &mut self,
         at: LogPosition,
@@ -395,7 +395,7 @@ impl Fleet {
             return reject("it has no rollout");
         };
         let from = rollout.from;
-        // A failed generation only ever goes back.
+        // A failed generation can only be rolled back.
         let is_rolling_back =
             self.generation(app, generation).is_ok_and(|record| record.state == GenerationState::Failed);
         match (action, rollout.state) {
@@ -448,7 +448,7 @@ impl Fleet {
         }
     }
 
-    /// Ends a pause; the rollout goes on in the direction it had.
+    /// Resumes a paused rollout in its previous direction.
     fn resume_rollout(&mut self, at: LogPosition, app: &AppName, generation: GenerationId) {
         let is_rolling_back =
             self.generation(app, generation).is_ok_and(|record| record.state == GenerationState::Failed);
@@ -466,8 +466,8 @@ impl Fleet {
         self.record_event(at, Some(app), None, format!("generation {generation} goes on"));
     }
 
-    /// Makes room for a later change or a delete. Where the unfinished generation serves, it goes on until its
-    /// successor does; where it was only prepared, it is taken away at once.
+    /// Supersedes the app's current rollout before a later change or a delete. On nodes where the unfinished generation
+    /// serves, it continues until its successor does; where it was only prepared, it is withdrawn immediately.
     pub(super) fn supersede(&mut self, at: LogPosition, app: &AppName) {
         let Some((generation, rollout)) = self.newest_rollout(app) else { return };
         if !rollout.state.is_finished() {
@@ -487,7 +487,7 @@ impl Fleet {
         }
     }
 
-    /// Adds a node to a rollout that is progressing, or paused on its way forward.
+    /// Adds a node to a rollout that is progressing, or that was paused while progressing.
     pub(super) fn join_rollout(
         &mut self,
         at: LogPosition,
@@ -510,7 +510,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Takes a node out of a rollout, which does not wait for nodes that give the generation back.
+    /// Removes a node from an unfinished rollout, so that the rollout does not wait for a node that is releasing the
+    /// generation.
     pub(super) fn leave_rollout(&mut self, node: NodeId, app: &AppName, generation: GenerationId) {
         if let Some(rollout) = self.rollouts.get_mut(&(app.clone(), generation))
             && !rollout.state.is_finished()
@@ -529,7 +530,7 @@ impl Fleet {
         let rollout = self.rollouts.get(&(app.clone(), generation));
         let rollout = rollout.ok_or_else(|| stale("there is no such rollout"))?;
         if rollout.state != state {
-            return Err(stale("the rollout is in another state by now"));
+            return Err(stale("the state of the rollout has changed"));
         }
         Ok(rollout)
     }

@@ -1,4 +1,4 @@
-//! How many nodes an app should be on when its spec alone does not decide that.
+//! Manual and automatic scaling: replica counts that override the one in an app's spec.
 
 use std::sync::Arc;
 
@@ -7,28 +7,28 @@ use flotilla_spec::{AppName, AppSpec, Replicas};
 use super::{ApplyResult, Fleet, LogPosition, Timestamp, assignment::stale};
 use crate::{AppChanged, Outcome, Rejection, Reply};
 
-/// Number of replicas that overrides the one in an app's spec.
+/// A replica count that overrides the one in an app's spec.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Scale {
     pub replicas: Replicas,
     pub by: ScaledBy,
-    /// When the number last changed; `cooldown` counts from here.
+    /// When the replica count last changed; `cooldown` is measured from this time.
     pub since: Timestamp,
-    /// Number of replicas that no node had room for at the last decision.
+    /// Number of replicas that could not be placed for lack of capacity at the last decision.
     pub short: u32,
 }
 
-/// The party that set the number of replicas.
+/// Who set the replica count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScaledBy {
-    /// A user, by `app scale`; the number stays until the user takes it back.
+    /// A user, with `app scale`. The count applies until the user removes it.
     User,
-    /// The autoscaler, by the rules of the spec; without such rules the number means nothing.
+    /// The autoscaler, following the rules in the spec. The count is ignored if the spec has no such rules.
     Autoscaler,
 }
 
 impl Fleet {
-    /// How many nodes an app with this spec is to be on.
+    /// The number of nodes that an app with this spec should run on, including manual and automatic scaling.
     pub fn replicas(&self, spec: &AppSpec) -> Replicas {
         let app = self.apps.get(&spec.name).filter(|app| !app.deleted);
         match (app.and_then(|app| app.scale), &spec.placement.autoscale) {
@@ -41,8 +41,7 @@ impl Fleet {
         }
     }
 
-    /// Sets the number of replicas by hand. `None` returns to what the spec says; an autoscaler goes on from the
-    /// current number.
+    /// Sets the replica count manually. `None` reverts to the spec; an autoscaler then continues from the current count.
     pub(super) fn scale_app(
         &mut self,
         at: LogPosition,
@@ -92,16 +91,16 @@ impl Fleet {
     ) -> Result<(), Rejection> {
         let record = self.live_app(app)?;
         if record.spec.placement.autoscale.is_none() {
-            return Err(stale("the app does not scale by itself"));
+            return Err(stale("autoscaling is not enabled for the app"));
         }
         let before = record.scale;
         if before.is_some_and(|scale| scale.by == ScaledBy::User) {
-            return Err(stale("the app was scaled by hand"));
+            return Err(stale("the app was scaled manually"));
         }
         let replicas = Replicas::Count(replicas);
         let count_changed = before.is_none_or(|scale| scale.replicas != replicas);
         if !count_changed && before.is_some_and(|scale| scale.short == short) {
-            return Err(stale("the app has that many replicas already"));
+            return Err(stale("the app already has that many replicas"));
         }
         let since = before.filter(|_| !count_changed).map_or(at.time, |scale| scale.since);
         self.set_scale(app, Some(Scale { replicas, by: ScaledBy::Autoscaler, since, short }));

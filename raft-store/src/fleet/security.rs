@@ -1,11 +1,11 @@
-//! What a closed cluster knows of its members: authorities, the keys of nodes and users, and open invitations.
+//! Security state of a cluster with mTLS: CAs, the keys of nodes and users, secrets, and invitations.
 //!
-//! People and nodes are known by their keys, as in a list of authorized keys; certificates only show that somebody
-//! has such a key. So a key that is removed from here is out at once, whatever its certificate says. What only nodes
-//! may read is sealed before it comes here (`node/src/security/seal.rs`).
+//! Users and nodes are identified by their public keys, as in an `authorized_keys` file; a certificate only proves
+//! possession of such a key. Removing a key here therefore revokes access immediately, even if its certificate is still
+//! valid. Data that only nodes may read is sealed (encrypted) before it reaches the store (`node/src/security/seal.rs`).
 //!
-//! These types are written to the log as JSON, like specs: reading fails at a field or a word that a binary does not
-//! know.
+//! Like specs, these types are written to the log as JSON. Decoding fails on a field or variant that the binary does
+//! not support.
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
@@ -14,40 +14,40 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use super::{ApplyResult, Availability, ClusterId, Fleet, LogPosition, Member, NodeId, Object, Timestamp};
 use crate::{Rejection, Reply};
 
-/// Most invitations of a cluster: all of them are searched for every guest.
+/// Maximum number of invitations in a cluster. All of them are searched for every joining node or user.
 pub const INVITATIONS_MAX: usize = 256;
-/// Most secrets of a cluster: all of them are in the memory of every node. Further ones are refused.
+/// Maximum number of secrets in a cluster. Every node holds all of them in memory. Further secrets are rejected.
 pub const SECRETS_MAX: usize = 1_024;
-/// Most authorities of a cluster: the old one and the new one of a rotation.
+/// Maximum number of cluster CAs: the old and the new one during a rotation.
 const CAS_MAX: usize = 2;
-/// Most predecessors of a cluster: their certificates are sent in every TLS handshake. The oldest are dropped.
+/// Maximum number of predecessors, whose certificates are sent in every TLS handshake. The oldest are dropped.
 const PREDECESSORS_MAX: usize = 2;
 pub const USERS_MAX: usize = 1_024;
-/// Most keys of one user, one for each place of work. A further key replaces the oldest.
+/// Maximum number of keys per user, who has one for each machine. At the limit, a new key replaces the oldest.
 pub const USER_KEYS_MAX: usize = 32;
 
-/// Keys, users and invitations that the nodes of a closed cluster agree on.
+/// The replicated CAs, keys, users, invitations and secrets of a cluster with mTLS.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Trust {
-    /// The cluster is to be closed, and is not yet: nodes have certificates, and nobody is refused.
+    /// Whether mTLS is still being enabled: nodes have certificates, but unauthenticated callers are not yet rejected.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_open: bool,
-    /// All members have certificates and call each other over TLS alone, so nobody among them notices when the cluster is
-    /// closed.
+    /// Whether all members have certificates and connect to each other only over TLS, so that enforcing mTLS does not
+    /// disrupt them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_certified: bool,
-    /// Certificate authorities. The last one signs; certificates of those before it are still believed.
+    /// The cluster CAs. The last one signs new certificates; those issued by earlier ones are still trusted.
     pub authorities: Vec<ClusterCa>,
-    /// Keys of the nodes. Those of nodes that left are kept, so that such a node can be told that it left.
+    /// Keys of the nodes. The keys of nodes that left are retained, so that such a node can be notified of its removal.
     pub nodes: BTreeMap<NodeId, NodeKey>,
     pub users: BTreeMap<String, User>,
     pub invitations: BTreeMap<String, Invitation>,
-    /// Secrets by name, each sealed with a data key of the cluster.
+    /// Secrets by name, each encrypted with a data key of the cluster.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<String, Blob>,
-    /// Data keys that the cluster had before, the oldest first, each sealed with the one after it. What was sealed with
-    /// them stays readable for its members.
+    /// The cluster's previous data keys, oldest first, each encrypted with its successor. Members can therefore still
+    /// decrypt data that was encrypted with them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former_keys: Vec<Blob>,
     /// The public half of the recovery key, an age recipient. Backups carry the data key encrypted to it.
@@ -71,26 +71,26 @@ pub struct Predecessor {
     pub chain: Vec<Blob>,
 }
 
-/// A certificate authority of the cluster.
+/// A CA that issues the cluster's node and user certificates.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterCa {
     /// X.509 certificate in DER.
     pub certificate: Blob,
-    /// Private key, sealed with the data key of the cluster.
+    /// The private key, encrypted with the cluster's data key.
     pub key: Blob,
-    /// Certificate of this authority as the previous one signed it, so that whoever knows only the previous one trusts
-    /// this one, too; empty = there was no previous one.
+    /// This CA's certificate, cross-signed by the previous CA so that peers that trust only the previous CA also trust
+    /// this one; empty if there was no previous CA.
     #[serde(default, skip_serializing_if = "Blob::is_empty")]
     pub cross: Blob,
 }
 
-/// Keys of a node: one by which the others know it, and those that it alone can open secrets with.
+/// The keys of a node: the one that identifies it, and those that let it decrypt secrets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeKey {
     pub digest: KeyDigest,
-    /// X25519 public key for which secrets for the node are wrapped.
+    /// The node's X25519 public key, for which the data key is wrapped.
     pub exchange: Blob,
     /// Data key of the cluster, wrapped for the node; empty once the node has left.
     pub data_key: Blob,
@@ -105,16 +105,16 @@ pub struct NodeKey {
 pub struct NewDataKey {
     /// The new data key, wrapped for each member.
     pub wrapped: BTreeMap<NodeId, Blob>,
-    /// The previous data key, sealed with the new one.
+    /// The previous data key, encrypted with the new one.
     pub before: Blob,
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde calls it so")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 fn is_zero(number: &usize) -> bool {
     *number == 0
 }
 
-/// Somebody who may use the cluster, with role and keys.
+/// A user of the cluster, with a role and keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct User {
@@ -124,55 +124,55 @@ pub struct User {
     /// The team to which the user is confined; `None` = the role applies to the whole fleet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub team: Option<String>,
-    /// Digests of the user's keys, one for each place from which the user works.
+    /// Digests of the user's public keys, one for each machine that the user works from.
     pub keys: Vec<KeyDigest>,
 }
 
-/// What a user may do. Each role may also do what the roles before it may.
+/// A user's role. Each role includes the permissions of the roles before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// A viewer may look at the fleet, and change nothing.
+    /// A viewer has read-only access.
     Viewer,
     /// A deployer may change apps.
     Deployer,
     /// An operator may change nodes, balancers, certificates and secrets.
     Operator,
-    /// An admin may let nodes in, and change who may do what.
+    /// An admin may admit nodes, and manage users and their roles.
     Admin,
 }
 
-/// An invitation into the cluster for somebody who has no certificate yet.
+/// Permits a node or user that has no certificate yet to join or access the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Invitation {
     pub guest: Invitee,
     pub until: Timestamp,
-    /// How many guests may still come with the invitation.
+    /// How many more times the invitation may be used.
     pub uses: u32,
-    /// Name of the user who invited, for people.
+    /// Who created the invitation, for display only.
     pub by: String,
 }
 
-/// How an invited node or user is recognised.
+/// How an invited node or user is authenticated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Invitee {
-    /// The node calls from one of these hosts, which are names or IPs.
+    /// The node connects from one of these hosts, given as host names or IP addresses.
     Hosts(Vec<String>),
-    /// The node has this key: it was a member and comes back as a new one.
+    /// The node has this key: it is a former member that rejoins under a new id.
     Key(KeyDigest),
-    /// The node shows a secret with this SHA-256.
+    /// The node presents a join token whose secret has this SHA-256.
     Secret(KeyDigest),
-    /// The user `name` shows a secret whose SHA-256 is `secret`, and gets a certificate.
+    /// The user `name` presents a token whose secret has the SHA-256 `secret`, and is issued a certificate.
     User { name: String, secret: KeyDigest },
 }
 
-/// A change of who may come in or do what.
+/// A change to the cluster's authentication and authorization state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum TrustChange {
-    /// Adds an invitation, or replaces the one of the same name. Invitations that have ended are removed on the way.
+    /// Adds an invitation, or replaces the one of the same name. Also removes expired and used-up invitations.
     Invite {
         name: String,
         invitation: Invitation,
@@ -180,13 +180,13 @@ pub enum TrustChange {
     Uninvite {
         name: String,
     },
-    /// Gives somebody access, or another role to one who has it.
+    /// Creates a user, or changes the role of an existing one.
     PutUser {
         name: String,
         role: Role,
         apps: Vec<String>,
     },
-    /// Removes a user, whose certificates and tokens stop working at once.
+    /// Removes a user, whose certificates and tokens stop working immediately.
     RemoveUser {
         name: String,
     },
@@ -197,27 +197,27 @@ pub enum TrustChange {
     RemoveSecret {
         name: String,
     },
-    /// Adds the authority that signs from now on. Earlier authorities are trusted until they are dropped.
+    /// Adds a CA that signs all new certificates. Earlier CAs are trusted until they are dropped.
     AddAuthority {
         authority: ClusterCa,
-        /// The data key that seals from now on; `None` = the current one stays.
+        /// The data key that encrypts new data from now on; `None` keeps the current one.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         data_key: Option<NewDataKey>,
     },
     DropAuthorities,
     /// Like `DropAuthorities`, but the old CA becomes a [`Predecessor`]: tokens that pin it can still verify the nodes.
     RetireAuthority,
-    /// The first step of closing an open cluster.
+    /// The first step of enabling mTLS on a running cluster.
     Secure {
         trust: Box<Trust>,
     },
-    /// The second step of closing an open cluster: see [`Trust::is_certified`].
+    /// The second step of enabling mTLS: see [`Trust::is_certified`].
     Certified,
-    /// The last step of closing an open cluster: callers have to be known from now on.
+    /// The last step of enabling mTLS: callers must authenticate from now on.
     Close,
-    /// Calls the closing of an open cluster off. This is refused once the cluster is closed.
+    /// Cancels enabling mTLS. Rejected once mTLS is enforced.
     Reopen,
-    /// A user who was invited has made a key.
+    /// Registers the key that an invited user has generated.
     AddKey {
         user: String,
         key: KeyDigest,
@@ -234,25 +234,25 @@ pub enum TrustChange {
         users: BTreeMap<String, User>,
         tokens: BTreeMap<String, Invitation>,
     },
-    /// Changes nothing: somebody was refused a change before it came to the log, and the audit shall know.
+    /// Records in the audit log that a change was denied before it was proposed. Changes no other state.
     Refused {
         what: String,
         why: String,
     },
 }
 
-/// SHA-256 of a public key as certificates have it (SubjectPublicKeyInfo, RFC 5280 §4.1).
+/// SHA-256 of a public key as encoded in certificates (SubjectPublicKeyInfo, RFC 5280 §4.1).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyDigest(pub [u8; 32]);
 
-/// Bytes that are written as hexadecimal digits in text.
+/// Bytes that are serialized and displayed as hexadecimal.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Blob(pub Vec<u8>);
 
 impl Trust {
     /// The node that has this key, or had it when it left.
     pub fn node_of(&self, key: &KeyDigest) -> Option<NodeId> {
-        // The newest one counts: a node that came back as a new member keeps its key.
+        // Use the newest id: a node that rejoined as a new member keeps its key.
         self.nodes.iter().rev().find(|(_, existing)| existing.digest == *key).map(|(node, _)| *node)
     }
 
@@ -260,7 +260,7 @@ impl Trust {
         self.users.iter().find(|(_, user)| user.keys.contains(key)).map(|(name, user)| (name.as_str(), user))
     }
 
-    /// Invitations that are open at the time `now`.
+    /// The invitations that are neither expired nor used up at `now`.
     pub fn valid_invitations(&self, now: Timestamp) -> impl Iterator<Item = (&str, &Invitation)> {
         let valid = self.invitations.iter().filter(move |(_, invitation)| invitation.is_valid(now));
         valid.map(|(name, invitation)| (name.as_str(), invitation))
@@ -282,7 +282,7 @@ impl Trust {
         Ok(())
     }
 
-    /// Removes a user, with the invitations that would bring that user back.
+    /// Removes a user, along with any invitations that would restore that user's access.
     fn remove_user(&mut self, name: &str) -> Result<(), Rejection> {
         if self.users.remove(name).is_none() {
             return Err(security_rejection(&format!("there is no user {name}")));
@@ -292,7 +292,7 @@ impl Trust {
         Ok(())
     }
 
-    /// Adds the key of a user who was invited. It replaces the user's oldest key if there are too many.
+    /// Adds the key of an invited user. At the key limit, it replaces the user's oldest key.
     fn add_key(
         &mut self,
         user: &str,
@@ -377,7 +377,7 @@ impl Invitation {
 }
 
 impl Fleet {
-    /// Creates a closed cluster; this is its first command.
+    /// Creates a cluster with mTLS; this is the first command in its log.
     pub(super) fn init_secured_cluster(
         &mut self,
         at: LogPosition,
@@ -390,8 +390,8 @@ impl Fleet {
         Ok(result)
     }
 
-    /// Adds a member to a closed cluster. `invitation` names the one that the node used; `None` if somebody with the
-    /// right to do so added it.
+    /// Adds a member to a cluster with mTLS. `invitation` is the name of the invitation that the node used; `None` if
+    /// an authorized caller added the node.
     pub(super) fn admit_member(
         &mut self,
         at: LogPosition,
@@ -486,7 +486,7 @@ impl Fleet {
                     let cluster = format!("{}/retired-{}", self.cluster.id, at.index);
                     trust.add_predecessors(&[Predecessor { cluster, index: at.index, chain }]);
                 }
-                // What the one before it said of the newest is kept, for those who have been away.
+                // The newest CA keeps its cross-signed certificate, for peers that were offline during the rotation.
                 trust.authorities.drain(..trust.authorities.len().saturating_sub(1));
                 self.record_event(
                     at,
@@ -540,8 +540,8 @@ impl Fleet {
         Ok(Reply::Done)
     }
 
-    /// Takes the data key from a node that left, so that it can open nothing new. Its own key is kept to recognise
-    /// it.
+    /// Removes the wrapped data key of a node that left, so that it cannot decrypt new data. Its own key is retained so
+    /// that it can still be identified.
     pub(super) fn revoke_data_key(&mut self, node: NodeId) {
         let Some(trust) = &mut self.trust else { return };
         if let Some(key) = Arc::make_mut(trust).nodes.get_mut(&node) {
@@ -561,7 +561,7 @@ impl Fleet {
     }
 }
 
-/// The host of `host:port` or of `[::1]:port`, as [`Invitee::Hosts`] names it.
+/// The host part of `host:port` or `[::1]:port`, in the form that [`Invitee::Hosts`] uses.
 pub fn host_of(address: &str) -> String {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     host.trim_matches(['[', ']']).to_owned()
@@ -610,7 +610,7 @@ impl fmt::Display for Blob {
     }
 }
 
-/// Shows how many bytes there are and not their content, which may be secret.
+/// Prints only the length, because the content may be secret.
 impl fmt::Debug for Blob {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} bytes", self.0.len())
@@ -626,7 +626,7 @@ impl Serialize for KeyDigest {
 impl<'de> Deserialize<'de> for KeyDigest {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let bytes = Blob::deserialize(deserializer)?.0;
-        bytes.try_into().map(Self).map_err(|_| D::Error::custom("a digest has 32 bytes"))
+        bytes.try_into().map(Self).map_err(|_| D::Error::custom("a key digest must be 32 bytes"))
     }
 }
 
@@ -639,7 +639,7 @@ impl Serialize for Blob {
 impl<'de> Deserialize<'de> for Blob {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
-        read_hex(&text).map(Self).ok_or_else(|| D::Error::custom("these are no hexadecimal digits"))
+        read_hex(&text).map(Self).ok_or_else(|| D::Error::custom("invalid hexadecimal string"))
     }
 }
 
@@ -662,14 +662,14 @@ mod tests {
     }
 
     fn write(fleet: &mut Fleet, time: u64, change: Change) -> ApplyResult {
-        // The command takes the way that it takes on every replica, through the bytes of the log.
+        // Encode and decode the command, as happens on every replica.
         let batch = crate::Batch(vec![Command { request: None, time: Timestamp(time), change }]);
         let batch = codec::decode_batch(&codec::encode_batch(&batch)).unwrap();
         let result = fleet.apply(fleet.index + 1, &batch.0[0]);
         assert_eq!(
             codec::decode_fleet(&codec::encode_fleet(fleet)).as_ref(),
             Ok(&*fleet),
-            "a snapshot has all"
+            "snapshot round trip"
         );
         result
     }
@@ -721,9 +721,9 @@ mod tests {
             .unwrap();
         assert_eq!(fleet.member_of(&KeyDigest([2; 32])), None);
         let trust = fleet.trust.clone().unwrap();
-        assert_eq!(trust.node_of(&KeyDigest([2; 32])), Some(second), "it can be told that it left");
+        assert_eq!(trust.node_of(&KeyDigest([2; 32])), Some(second), "a removed node is still identified");
         assert_eq!(trust.nodes[&second].data_key, Blob::default());
-        // The node comes back as a new member, with the key that it had.
+        // The node rejoins as a new member with its old key.
         write(&mut fleet, 5, admit("n2", 2)).unwrap();
         assert!(fleet.member_of(&KeyDigest([2; 32])).is_some_and(|node| node != second));
     }

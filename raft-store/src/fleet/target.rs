@@ -1,6 +1,7 @@
-//! Targets that people have taken out of service, or weigh otherwise than the spec of their app does.
+//! Manual overrides of targets: drains, and weights that replace the one in the app's spec.
 //!
-//! That is no new version of the app: it holds for all generations, also for later ones, until it is taken back.
+//! An override does not create a new version of the app. It applies to all generations, including later ones, until it
+//! is removed.
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 
@@ -9,26 +10,26 @@ use flotilla_spec::{AppName, AppSpec, Target};
 use super::{App, ApplyResult, Fleet, LogPosition, Timestamp, assignment::stale};
 use crate::{AppChanged, Outcome, Reply};
 
-/// Most targets of an app that people may have decided about.
+/// Maximum number of targets with manual overrides per app.
 pub const TARGETS_SET_MAX: usize = 1_000;
 
-/// What people have decided about a target.
+/// The manual overrides that are in effect for a target.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TargetSetting {
-    /// Time of day since which the target gets no new sessions and requests; `None` = it gets its share.
+    /// Wall-clock time since which the target receives no new sessions or requests; `None` if it is not drained.
     pub drained: Option<Timestamp>,
     /// Weight that replaces the one in the spec.
     pub weight: Option<u32>,
 }
 
-/// A decision about a target.
+/// A change to the manual overrides of a target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TargetOverride {
-    /// The target gets no new sessions and requests.
+    /// Stops sending new sessions and requests to the target.
     Drain,
-    /// The target gets its share again.
+    /// Resumes sending traffic to the target.
     Undrain,
-    /// The target has this weight; `None` = the one in the spec.
+    /// Sets the target's weight; `None` reverts to the weight in the spec.
     Weigh(Option<u32>),
 }
 
@@ -41,15 +42,15 @@ impl TargetSetting {
         }
     }
 
-    /// The weight that the target has now instead of the one in the spec; 0 = it gets nothing.
+    /// The weight that replaces the one in the spec, if any; 0 means that the target receives no traffic.
     pub fn weight_override(self) -> Option<u32> {
         if self.drained.is_some() { Some(0) } else { self.weight }
     }
 }
 
 impl App {
-    /// Whether people may decide about a target of this name: it is in the spec, was decided about before, or may be an
-    /// address behind one of the names in the spec.
+    /// Whether this target may be overridden: it is in the spec, already has an override, or is an address that a host
+    /// name in the spec may resolve to.
     pub fn may_set_target(&self, target: &str) -> bool {
         let is_host_name = |entry: &Target| {
             entry.address.parse::<SocketAddr>().is_err() && !entry.address.starts_with("unix:")
@@ -61,13 +62,13 @@ impl App {
                 .any(|(_, entry)| entry.address == target || may_resolve_to_target(entry))
     }
 
-    /// Whether people have taken the target out of service.
+    /// Whether the target has been drained manually.
     pub fn is_drained(&self, target: &str) -> bool {
         self.targets.get(target).is_some_and(|setting| setting.drained.is_some())
     }
 }
 
-/// All targets of a spec with the names of their pools. The pool of `targets` has no name.
+/// All targets of a spec, each with the name of its pool. The default pool, `targets`, has an empty name.
 pub fn targets_of(spec: &AppSpec) -> impl Iterator<Item = (&str, &Target)> {
     let named = spec.pool.iter().flat_map(|(name, pool)| pool.targets.iter().map(|one| (name.as_str(), one)));
     spec.targets.iter().map(|target| ("", target)).chain(named)
@@ -145,8 +146,8 @@ impl Fleet {
     }
 }
 
-/// Pools of the app that would have no target left to send anything to if `target` got nothing. The pool of `targets`
-/// has no name. `is_up` tells whether a target could take over. PURE.
+/// The app's pools that would have no usable target left if `target` stopped receiving traffic. The default pool,
+/// `targets`, has an empty name. `is_up` returns whether another target could take over. PURE.
 pub fn pools_emptied<'a>(app: &'a App, target: &str, is_up: impl Fn(&str) -> bool) -> BTreeSet<&'a str> {
     let has_weight = |entry: &Target| {
         let setting = app.targets.get(&entry.address).copied().unwrap_or_default();

@@ -1,7 +1,7 @@
 //! Teams: their grants and quotas, and the apps, secrets and certificates that they own.
 //!
-//! Ownership and quotas are enforced here, so concurrent changes cannot get around them. Like [`super::Trust`], these types
-//! are written to the log as JSON.
+//! Ownership and quotas are enforced in the state machine, so concurrent changes cannot bypass them. Like
+//! [`super::Trust`], these types are written to the log as JSON.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +17,7 @@ use super::{ApplyResult, CertificateChange, Fleet, Grant, LogPosition, Origin, T
 use crate::{Change, Rejection, Reply};
 
 const TEAMS_MAX: usize = 1_024;
-/// Most grants of one team. Each resource of a spec is compared with all of them.
+/// Maximum number of grants per team. Each resource of a spec is compared with all of them.
 const GRANTS_MAX: usize = 4_096;
 
 /// The teams of a fleet, and what each of them owns.
@@ -41,11 +41,11 @@ struct Stored {
 #[serde(deny_unknown_fields)]
 pub struct Team {
     pub grants: BTreeSet<Grant>,
-    /// Whatever has no entry is unlimited.
+    /// The limit for each quota. A quota without an entry is unlimited.
     pub quotas: BTreeMap<Quota, u64>,
 }
 
-/// Something of which a team may have only so much.
+/// A kind of resource whose usage can be limited per team.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Quota {
@@ -54,13 +54,13 @@ pub enum Quota {
     Hosts,
     /// Secrets and imported certificates together.
     Secrets,
-    /// Open client connections on one node. The data plane enforces this one.
+    /// Open client connections on one node. This quota is enforced by the data plane.
     Connections,
     /// The sum of `max_memory` of all filters, in bytes.
     FilterMemory,
 }
 
-/// Something that a team can own.
+/// A resource that a team can own.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Object {
@@ -73,12 +73,14 @@ pub enum Object {
 #[serde(deny_unknown_fields)]
 pub struct Owner {
     pub team: String,
-    /// Log index from which events and generations are those of this object. Older ones are of a deleted namesake.
+    /// Log index from which events and generations belong to this object. Older ones belong to a deleted object of the
+    /// same name.
     pub since: u64,
 }
 
-/// Log indexes that keep an apply and a removal from passing each other: both are authorized against an earlier state.
-/// Otherwise an app could name a secret that is gone, and get the secret of whoever takes that name next.
+/// Log indexes that detect a race between a team's apply and its removal of a secret or certificate, both of which are
+/// authorized against an earlier state. Otherwise an app could reference a deleted secret, and receive the secret of
+/// whoever takes that name next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Fence {
@@ -89,7 +91,7 @@ struct Fence {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum TeamChange {
-    /// Creates the team if it does not exist, and changes it. A quota of 0 is removed.
+    /// Creates the team if it does not exist, and updates it. A quota of 0 is removed.
     Update { name: String, grant: BTreeSet<Grant>, revoke: BTreeSet<Grant>, quotas: BTreeMap<Quota, u64> },
     /// Removes a team that has no members and owns nothing.
     Remove { name: String },
@@ -134,7 +136,7 @@ impl Teams {
         self.objects().filter(move |(_, owner)| *owner == team).map(|(object, _)| object)
     }
 
-    /// What a node needs in order to confine these apps, and to know whose its certificates are.
+    /// The subset that a node needs to confine these apps and to determine which team owns each certificate.
     pub(super) fn for_apps(&self, apps: &BTreeSet<&AppName>) -> Self {
         let is_needed = |object: &Object| match object {
             Object::App(app) => apps.contains(app),
@@ -146,7 +148,7 @@ impl Teams {
         Self { by_name: self.by_name.clone(), owners, fences: OrdMap::new() }
     }
 
-    /// To be called when an object no longer exists.
+    /// Removes the ownership record of an object that was deleted or released.
     pub(super) fn remove_owner(&mut self, object: &Object) {
         self.owners.remove(object);
     }
@@ -161,7 +163,7 @@ impl Teams {
 }
 
 impl Fleet {
-    /// How much of a quota a team uses; `None` for what only the nodes count.
+    /// How much of a quota a team uses; `None` for quotas that only the nodes track.
     pub fn team_usage(&self, team: &str, quota: Quota) -> Option<u64> {
         self.usage_with(team, quota, &BTreeMap::new())
     }
@@ -245,13 +247,13 @@ impl Fleet {
         {
             user.team = Some(team.to_owned());
         }
-        // Apps were checked as they were accepted.
+        // App quotas were already checked when the apps were accepted.
         check_quotas(team, self, |quota| after.team_usage(team, quota).filter(|_| quota == Quota::Secrets))?;
         *self = after;
         Ok(reply)
     }
 
-    /// Refuses new specs with which a team would exceed a quota, whoever applies them.
+    /// Rejects new specs that would make a team exceed a quota, regardless of who applies them.
     pub(super) fn check_app_quotas<'a>(
         &self,
         specs: impl Iterator<Item = &'a AppSpec>,
@@ -266,8 +268,8 @@ impl Fleet {
             .try_for_each(|team| check_quotas(team, self, |quota| self.usage_with(team, quota, &changed)))
     }
 
-    /// The usage of a team if the `changed` specs were wanted. An app counts with the larger of its wanted and its serving
-    /// spec, because a rollout can be paused.
+    /// The usage of a team if the `changed` specs were applied. An app counts with the larger of its wanted and its
+    /// serving spec, because a rollout can be paused.
     fn usage_with(&self, team: &str, quota: Quota, changed: &BTreeMap<&AppName, &AppSpec>) -> Option<u64> {
         let spec_usage: fn(&AppSpec) -> u64 = match quota {
             Quota::Apps => |_| 1,
@@ -291,7 +293,8 @@ impl Fleet {
         Some(self.teams.objects_of(team).filter_map(app_usage).fold(0, u64::saturating_add))
     }
 
-    /// Whether an object exists that a team must not take over. The fleet's own certificates can be replaced by imports.
+    /// Whether an object exists, so that a team must not create it. ACME and internal certificates do not count,
+    /// because an import may replace them.
     fn object_exists(&self, object: &Object) -> bool {
         match object {
             Object::App(name) => self.apps.contains_key(name),
@@ -358,7 +361,7 @@ impl Fleet {
     }
 }
 
-/// What a change that is made in a team does to objects.
+/// The effect of a team's change on owned objects.
 enum Effect {
     Apply(Vec<Object>),
     Put(Vec<Object>),
@@ -391,7 +394,8 @@ impl Effect {
     }
 }
 
-/// Refuses growth beyond a quota. A team that is above a lowered quota can still make changes that do not add to it.
+/// Rejects growth beyond a quota. A team that is above a lowered quota can still make changes that do not increase its
+/// usage.
 fn check_quotas(
     team: &str,
     before: &Fleet,
@@ -421,7 +425,7 @@ fn team_rejection(reason: impl Into<String>) -> Rejection {
 }
 
 impl Quota {
-    /// The name of the flag that sets it.
+    /// The name of the CLI flag that sets this quota.
     pub fn flag(self) -> &'static str {
         match self {
             Self::Apps => "max-apps",

@@ -1,8 +1,8 @@
-//! What tests of several crates need.
+//! Test helpers that are shared by several crates.
 
 use super::{Availability, Member};
 
-/// An active member that is reached by its name and runs this version.
+/// An active member that uses its name as its host name and runs the given version.
 pub fn member(name: &str, version: &str) -> Member {
     Member {
         name: name.to_owned(),

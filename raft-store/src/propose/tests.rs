@@ -19,7 +19,7 @@ fn availability(node: u64) -> Change {
     Change::SetAvailability { node: NodeId(node), availability: Availability::Cordoned }
 }
 
-/// Takes batches until nothing is left. Each change is known by its place in `changes`.
+/// Takes batches until the queue is empty. Each change is identified by its position in `changes`.
 fn batches(changes: Vec<(Change, usize)>) -> Vec<Vec<u64>> {
     let waiting = |(position, (change, bytes))| {
         let command = Command { request: None, time: Timestamp(position), change };
@@ -58,7 +58,7 @@ fn coordinator_decisions_for_one_app_share_an_entry() {
         Change::Coordinate { term: 1, transition }
     };
     check(vec![forget(1), forget(2), forget(3)], &[&[0, 1, 2]]);
-    // The coordinator's transition neither overtakes a user's change nor is overtaken.
+    // Coordinator transitions and user changes are never reordered relative to each other.
     check(vec![forget(1), delete("a"), forget(2), forget(3)], &[&[0], &[1], &[2, 3]]);
 }
 

@@ -1,4 +1,4 @@
-//! What each command does to a fleet, told as short stories.
+//! Scenario tests for the effect of each command on a fleet.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ const N2: NodeId = NodeId(2);
 const N3: NodeId = NodeId(3);
 
 impl Scenario {
-    /// By the fleet's clock.
+    /// Applies a change that must succeed, at `time` on the fleet's clock.
     fn apply_at(&mut self, time: u64, change: Change) {
         self.index += 1;
         let command = Command { request: None, time: Timestamp(time), change };
@@ -27,7 +27,7 @@ impl Scenario {
         assert_eq!(self.fleet.check(), Ok(()));
     }
 
-    /// Three nodes, of which the first leads in term 1.
+    /// Three nodes, of which the first is the leader in term 1.
     fn new() -> Self {
         let mut scenario = Self { fleet: Fleet::default(), index: 0 };
         let id = ClusterId("c1".to_owned());
@@ -59,14 +59,14 @@ impl Scenario {
         let (index, time) = (self.index + 1, Timestamp(self.index + 1));
         let before = Fleet { index, time, ..self.fleet.clone() };
         assert_eq!(self.try_apply(change).expect_err(reason).to_string(), reason);
-        assert!(self.fleet == before, "a refusal changed the fleet");
+        assert!(self.fleet == before, "a rejected command changed the fleet");
     }
 
-    /// Returns the generation.
+    /// Applies an app spec and returns its generation.
     #[track_caller]
     fn apply_app(&mut self, app: usize, ports: &[u16], placed: &[NodeId]) -> GenerationId {
         let Reply::Apps { apps } = self.apply(app_change(app, ports, placed)) else {
-            panic!("apps are answered")
+            panic!("expected Reply::Apps")
         };
         apps[0].generation
     }
@@ -88,7 +88,7 @@ impl Scenario {
         self.set_step(generation, &[node], &Step::Shifting { since: Timestamp(0), percent: 100 });
     }
 
-    /// A first generation that serves on these nodes.
+    /// Completes a rollout on `nodes` and returns its generation.
     #[track_caller]
     fn roll_out(&mut self, ports: &[u16], nodes: &[NodeId]) -> GenerationId {
         let generation = self.apply_app(APP, ports, nodes);
@@ -199,11 +199,11 @@ fn the_newest_generation_gets_its_share_of_traffic_and_the_oldest_the_rest() {
     let less = vec![(N1, shifting(5))];
     scenario.assert_rejects(
         Change::Coordinate { term: 1, transition: advance(new, less) },
-        "stale: the node is that far already",
+        "stale: the node has already reached that step",
     );
     scenario.set_step(new, &[N1], &shifting(50));
     assert_eq!(share(&scenario), split(new, 50, old));
-    // A successor takes from both, and what it replaces gets nothing more.
+    // A newer generation takes traffic from both, and the superseded one gets no more.
     let newer = scenario.apply_app(APP, &[82], &[N1]);
     assert_eq!(share(&scenario), split(new, 50, old));
     scenario.set_step(newer, &[N1], &Step::Ready);
@@ -230,14 +230,14 @@ fn a_user_can_pause_resume_promote_and_abort_a_rollout() {
     assert_eq!(scenario.state(new).0, RolloutState::Paused);
     let ready = advance(new, vec![(N1, Step::Done)]);
     let by_leader = Change::Coordinate { term: 1, transition: ready };
-    scenario.assert_rejects(by_leader, "stale: the rollout is in another state by now");
-    assert_eq!(scenario.traffic(N1), Some(new), "what has shifted stays");
+    scenario.assert_rejects(by_leader, "stale: the state of the rollout has changed");
+    assert_eq!(scenario.traffic(N1), Some(new), "shifted traffic stays on the new generation");
     let same = app_change(APP, &[81], &[N1, N2]);
-    let Reply::Apps { apps } = scenario.apply(same) else { panic!("apps are answered") };
-    assert_eq!(apps[0].outcome, Outcome::Unchanged, "it is resumed, not applied again");
+    let Reply::Apps { apps } = scenario.apply(same) else { panic!("expected Reply::Apps") };
+    assert_eq!(apps[0].outcome, Outcome::Unchanged, "a paused rollout is resumed, not applied again");
     scenario.apply(steer(RolloutAction::Resume));
     let steps = &scenario.fleet.rollouts[&(name(APP), new)].steps;
-    assert!(matches!(steps[&N2], Step::Preparing { .. }), "what failed is tried again: {steps:?}");
+    assert!(matches!(steps[&N2], Step::Preparing { .. }), "the failed step is retried: {steps:?}");
     scenario.assert_rejects(
         steer(RolloutAction::Promote { full: false }),
         "the rollout of app `app-1` cannot be told that: it promotes itself; a full promotion skips bakes and gates",
@@ -253,7 +253,7 @@ fn a_user_can_pause_resume_promote_and_abort_a_rollout() {
     );
     scenario.coordinate(Transition::Pause { app: name(APP), generation: new, reason: "stuck".to_owned() });
     scenario.apply(steer(RolloutAction::Resume));
-    assert_eq!(scenario.state(new).0, RolloutState::RollingBack, "a rollback goes on as one");
+    assert_eq!(scenario.state(new).0, RolloutState::RollingBack, "a paused rollback resumes as a rollback");
 }
 
 #[test]
@@ -271,7 +271,7 @@ fn a_rollback_is_one_commit() {
     let mut scenario = Scenario::new();
     let old = scenario.roll_out(&[80], &[N1, N2]);
     let new = scenario.apply_app(APP, &[80], &[N1, N2, N3]);
-    assert_eq!(new, old, "the same spec again is no change");
+    assert_eq!(new, old, "applying the same spec is a no-op");
     let new = scenario.apply_app(APP, &[80, 81], &[N1, N2, N3]);
     scenario.shift(new, N1);
     scenario.coordinate(Transition::RollBack { app: name(APP), generation: new, reason: "no".to_owned() });
@@ -309,7 +309,11 @@ fn without_auto_rollback_a_rollout_pauses_in_place() {
     scenario.shift(new, N1);
     scenario.coordinate(Transition::Pause { app: name(APP), generation: new, reason: "no".to_owned() });
     assert_eq!((scenario.traffic(N1), scenario.traffic(N2)), (Some(new), Some(old)));
-    assert_eq!(scenario.apply_app(APP, &[81], &[N1, N2]), new, "it is resumed, not applied again");
+    assert_eq!(
+        scenario.apply_app(APP, &[81], &[N1, N2]),
+        new,
+        "a paused rollout is resumed, not applied again"
+    );
     let next = scenario.apply_app(APP, &[82], &[N1, N2]);
     assert_eq!(scenario.fleet.rollouts[&(name(APP), next)].from, Some(old));
 }
@@ -325,7 +329,7 @@ fn a_superseded_generation_keeps_serving_where_it_was_shifted_and_is_removed_els
     assert_eq!(scenario.assignments(N2), "5 serve [80], 8 remove [81], 11 prepare [82]");
     assert_eq!(scenario.state(second).0, RolloutState::Superseded);
     assert_eq!(scenario.fleet.rollouts[&(name(APP), third)].from, Some(old));
-    // The third goes back to what completed last, and not to what was superseded.
+    // The third generation rolls back to the last completed one, not to the superseded one.
     scenario.shift(third, N2);
     scenario.coordinate(Transition::RollBack { app: name(APP), generation: third, reason: "no".to_owned() });
     assert_eq!((scenario.traffic(N1), scenario.traffic(N2)), (Some(old), Some(old)));
@@ -346,14 +350,14 @@ fn an_app_keeps_a_port_until_its_last_generation_has_left_the_node() {
     scenario.assert_rejects(early, "stale: the node is still asked for the generation");
     scenario.coordinate(assign(old, Desired::Remove));
     assert_eq!(owners(&scenario, 80), [name(APP)]);
-    // What its wanted generation does not ask for another app may take meanwhile.
+    // Meanwhile another app may take a port that the desired generation no longer uses.
     scenario.apply_app(2, &[80], &[N1]);
     assert_eq!(owners(&scenario, 80), [name(APP), name(2)]);
     scenario.coordinate(forget(old));
     assert_eq!(scenario.state(old).1, GenerationState::Retired);
     assert_eq!(owners(&scenario, 80), [name(2)]);
     assert_eq!(scenario.assignments(N1), format!("{new} serve [81]"));
-    // One that is deleted has nothing to go on with.
+    // A deleted app has no next generation, so its ports stay taken until it is removed from the node.
     scenario.apply(Change::DeleteApp { app: name(APP), if_version: None });
     let taken = "port 81 is taken on node n1 by app `app-1`";
     scenario.assert_rejects(app_change(3, &[81], &[N1]), taken);
@@ -386,7 +390,7 @@ fn apps_share_a_port_if_their_hosts_differ() {
         app_change(2, &[80], &[N1]),
         &format!("{error}one speaks HTTP there and the other TCP; make them alike, or take another port"),
     );
-    // Also those of one change with each other.
+    // Apps of the same change are also checked against each other.
     let both = [app_for_hosts(2, &["b.test"], &[N1]), app_for_hosts(3, &["c.test", "b.test"], &[N1])];
     scenario.assert_rejects(
         change(&both),
@@ -394,14 +398,14 @@ fn apps_share_a_port_if_their_hosts_differ() {
     );
     scenario.apply(change(&[app_for_hosts(2, &["b.test"], &[N1]), app_for_hosts(3, &[], &[N1])]));
     scenario.assert_rejects(one(4, &[]), "port 80 is taken on node n1 by app `app-3`");
-    // The next generation of an app is not in its own way, and what that does not ask for others may take.
+    // An app does not conflict with its own next generation, and other apps may take the hosts that it drops.
     scenario.assert_rejects(one(4, &["*.a.test"]), "port 80 on node n1: app `app-4` cannot share it with app `app-1`: the host `*.a.test` is its already: take it from there first, or in the same apply");
     scenario.apply(one(1, &["a.test"]));
     scenario.apply(one(4, &["*.a.test"]));
     let owners: Vec<String> =
         scenario.fleet.ports[&(N1, PortId::tcp(80))].apps.iter().map(ToString::to_string).collect();
     assert_eq!(owners, ["app-1", "app-2", "app-3", "app-4"]);
-    // One goes, and the port stays with the others.
+    // One app is deleted, and the others keep the port.
     scenario.apply(Change::DeleteApp { app: name(2), if_version: None });
     let generation = scenario.fleet.assignments_of(N1, &name(2)).next().unwrap().0;
     scenario.coordinate(Transition::Forget { node: N1, app: name(2), generation });
@@ -429,10 +433,10 @@ fn http3_conflicts_with_the_same_udp_port_of_another_app() {
     scenario.apply(change(&[app(1, udp, &[N1]), app(2, http3, &[N2]), app(3, https, &[N1])]));
     scenario.assert_rejects(change(&[app(4, udp, &[N2])]), &error(4, 2, "n2"));
     scenario.assert_rejects(change(&[app(3, http3, &[N1])]), &error(3, 1, "n1"));
-    // The same holds for apps of one change, in each order.
+    // The same applies to apps of one change, in either order.
     scenario.assert_rejects(change(&[app(4, udp, &[N3]), app(5, http3, &[N3])]), &error(5, 4, "n3"));
     scenario.assert_rejects(change(&[app(5, http3, &[N3]), app(4, udp, &[N3])]), &error(4, 5, "n3"));
-    // A port that the cluster chooses has to be free for both.
+    // A port that the cluster allocates must be free for both TCP and UDP.
     let zero = |listen: &str| listen.replace("443", "0");
     scenario.apply(change(&[app(6, &format!("{},{}", zero(udp), zero(http3)), &[N3])]));
     scenario.apply(change(&[app(7, &zero(http3), &[N3])]));
@@ -479,7 +483,7 @@ fn a_host_moves_between_two_apps_of_one_change() {
     let old = complete(&mut scenario, 1, &both);
     complete(&mut scenario, 2, &both);
 
-    // Not as long as it is wanted there, and by one of them alone.
+    // The host cannot move while its owner still uses it, and cannot move to two apps.
     let new_owner = app_for_hosts(2, &["b.test", "x.test"], &both);
     let error = "port 80 on node n1: app `app-2` cannot share it with app `app-1`: the host `x.test` is its already: take it from there first, or in the same apply";
     scenario.assert_rejects(change(std::slice::from_ref(&new_owner)), error);
@@ -493,7 +497,7 @@ fn a_host_moves_between_two_apps_of_one_change() {
         "port 80 on node n1: app `app-3` cannot share it with app `app-2`: the host `x.test` is its already: take it from there first, or in the same apply",
     );
     scenario.apply(change(&[app_for_hosts(1, &["a.test"], &both), new_owner.clone()]));
-    assert_eq!(host(&scenario, N1, "x.test"), "app-2", "its generation is the newest");
+    assert_eq!(host(&scenario, N1, "x.test"), "app-2", "the newest generation owns the host");
     assert_eq!(moving(&scenario, N1), "x.test app-1+app-2");
     assert_eq!(scenario.fleet.next_host_owners(&name(1)), [(name(2), "x.test".to_owned())].into());
     assert_eq!(scenario.fleet.next_host_owners(&name(2)), [].into());
@@ -501,17 +505,17 @@ fn a_host_moves_between_two_apps_of_one_change() {
         change(std::slice::from_ref(&third)),
         "port 80 on node n1: app `app-3` cannot share it with app `app-2`: the host `x.test` is its already: take it from there first, or in the same apply",
     );
-    // The next one of the taker is not in its own way.
+    // The new owner does not conflict with its own next generation.
     scenario.apply(change(std::slice::from_ref(&new_owner)));
     scenario.apply(change(&[app_for_hosts(2, &["b.test", "x.test", "y.test"], &both)]));
     complete(&mut scenario, 2, &both);
     assert_eq!(
         scenario.fleet.next_host_owners(&name(1)),
         [(name(2), "x.test".to_owned())].into(),
-        "it serves it until then"
+        "the old owner serves the host until its rollout completes"
     );
 
-    // The giver goes back: what it has no more is said, and falls to it again when the other one gives it up.
+    // The old owner rolls back. The event names the host that it lost, which it regains when the new owner releases it.
     let generation = scenario.fleet.apps[&name(1)].wanted;
     scenario.coordinate(Transition::RollBack { app: name(1), generation, reason: "it fails".into() });
     let message = scenario.fleet.events.back().unwrap().message.clone();
@@ -568,14 +572,14 @@ fn hosts_cannot_be_swapped_in_one_change() {
         change([&["a.test", "z.test"], &["b.test", "x.test"], &["c.test", "y.test"]]),
         &reason(1, 3, "z.test"),
     );
-    // In a row they move on.
+    // Hosts may move along a chain of apps that has no cycle.
     scenario.apply(change([&["a.test"], &["b.test", "x.test"], &["c.test", "z.test", "y.test"]]));
     assert_eq!(scenario.fleet.next_host_owners(&name(1)), [(name(2), "x.test".to_owned())].into());
     assert_eq!(scenario.fleet.next_host_owners(&name(2)), [(name(3), "y.test".to_owned())].into());
-    // All that is left may move, and a port of one alone.
+    // The catch-all claim can move between apps too.
     scenario.apply(change([&[], &["b.test", "x.test"], &["c.test", "z.test", "y.test"]]));
     scenario.apply(change([&["a.test"], &[], &["c.test", "z.test", "y.test"]]));
-    assert_eq!(scenario.fleet.next_host_owners(&name(1)), [].into(), "it never served the rest");
+    assert_eq!(scenario.fleet.next_host_owners(&name(1)), [].into(), "the app never served as the catch-all");
 }
 
 #[test]
@@ -634,7 +638,11 @@ fn conditional_writes_check_the_version() {
     scenario.assert_rejects(delete(Some(7)), "app `app-1` is at version 1, not 7");
     scenario.apply(delete(Some(1)));
     scenario.apply(app_change_if_version(0));
-    assert_eq!(scenario.fleet.apps[&name(APP)].version, 3, "versions go on while the app is not gone");
+    assert_eq!(
+        scenario.fleet.apps[&name(APP)].version,
+        3,
+        "versions continue until the app is fully removed"
+    );
 }
 
 #[test]
@@ -691,7 +699,7 @@ fn only_the_leader_of_the_current_term_advances_rollouts() {
     scenario.assert_rejects(by(1), "term 1 is over: term 3 is in control");
     scenario.assert_rejects(by(4), "term 4 is over: term 3 is in control");
     scenario.apply(by(3));
-    scenario.assert_rejects(by(3), "stale: the node is that far already");
+    scenario.assert_rejects(by(3), "stale: the node has already reached that step");
     scenario.assert_rejects(
         Change::TakeControl { term: 2, node: N1, day_offset: WallClockOffset::default() },
         "term 2 is over: term 3 is in control",
@@ -725,7 +733,7 @@ fn a_node_that_is_draining_an_app_can_be_assigned_it_again() {
         scenario.coordinate(place());
         assert_eq!(scenario.assignments(N2), format!("{generation} serve [20000, 80]"));
         assert_eq!(scenario.fleet.assignment(N2, &name(APP), generation).unwrap().index, scenario.index);
-        // What the coordinator proposed of the node before it saw that is too late.
+        // Transitions that the coordinator proposed before it observed the new placement are stale.
         scenario.assert_rejects(coordinate(assign(Desired::Remove)), "stale: the node has to drain first");
         let forget = Transition::Forget { node: N2, app: name(APP), generation };
         scenario.assert_rejects(coordinate(forget), "stale: the node is still asked for the generation");
@@ -782,7 +790,7 @@ fn a_balancer_port_cannot_be_used_by_anything_else() {
         .filter(|((node, _), _)| *node == N2)
         .map(|((_, port), _)| port.number)
         .collect();
-    assert_eq!(ports, [20_000, 20_003], "20001 is reserved, 20002 the balancer's");
+    assert_eq!(ports, [20_000, 20_003], "20001 is reserved, 20002 belongs to the balancer");
     let other = Change::PutBalancer {
         name: "other".to_owned(),
         balancer: balancer(BalancerKind::Envoy { port: 20_002, admin: Vec::new() }, &[]),
@@ -989,8 +997,8 @@ fn a_drain_advances_phase_by_phase_until_it_is_cancelled() {
 
     scenario.coordinate(advance(DrainPhase::Quiet));
     let back = Change::Coordinate { term: 1, transition: advance(DrainPhase::Quiet) };
-    scenario.assert_rejects(back, "stale: the drain is that far already");
-    // Asked again: other terms, the same phase.
+    scenario.assert_rejects(back, "stale: the drain has already ended or reached that phase");
+    // A repeated drain request updates the options and keeps the phase.
     scenario.apply(drain(N2, 900, true, false));
     assert_eq!(drain_of(&scenario), Some((DrainPhase::Quiet, true)));
     scenario.apply(Change::UpdateMember { node: N2, member: member("n2") });
@@ -1000,12 +1008,12 @@ fn a_drain_advances_phase_by_phase_until_it_is_cancelled() {
     scenario.coordinate(advance(DrainPhase::Empty));
     assert!(scenario.fleet.members[&N2].is_releasing_apps());
     let cut = Change::Coordinate { term: 1, transition: advance(DrainPhase::Cut) };
-    scenario.assert_rejects(cut, "stale: the drain is that far already");
+    scenario.assert_rejects(cut, "stale: the drain has already ended or reached that phase");
 
     scenario.apply(set_availability(N2, Availability::Active));
     assert_eq!(drain_of(&scenario), None);
     let late = Change::Coordinate { term: 1, transition: advance(DrainPhase::Cut) };
-    scenario.assert_rejects(late, "stale: the node does not drain");
+    scenario.assert_rejects(late, "stale: the node is not draining");
     let events: Vec<_> =
         scenario.fleet.events.iter().rev().take(6).map(|event| event.message.as_str()).collect();
     let expected = [
@@ -1030,17 +1038,17 @@ fn an_outage_is_recorded_once_and_a_planned_stop_not_at_all() {
             transition: Transition::TellPresence { node: N2, presence, why: reason },
         }
     };
-    scenario.assert_rejects(report(Up), "stale: the node is not away");
+    scenario.assert_rejects(report(Up), "stale: the node is already up");
     scenario.apply(report(Down));
-    scenario.assert_rejects(report(Down), "stale: the node is away already");
-    scenario.assert_rejects(report(Stopped), "stale: the node is away already");
+    scenario.assert_rejects(report(Down), "stale: the node is already down");
+    scenario.assert_rejects(report(Stopped), "stale: the node is already down");
     scenario.apply(report(Up));
     let before = scenario.fleet.events.len();
     let events: Vec<_> =
         scenario.fleet.events.iter().rev().take(2).map(|event| event.message.as_str()).collect();
     assert_eq!(events, ["node n2 is up again after 0 s", "node n2 is down: it has not reported for 3 s"]);
     scenario.apply(report(Stopped));
-    scenario.assert_rejects(report(Down), "stale: the node is away already");
+    scenario.assert_rejects(report(Down), "stale: the node is already down");
     scenario.apply(report(Up));
     assert_eq!(scenario.fleet.events.len(), before);
 
@@ -1109,21 +1117,21 @@ fn manual_scaling_overrides_the_autoscaler_until_it_is_cleared() {
     scenario.coordinate(scale(3));
     assert_eq!(replicas(&scenario), 3);
     let again = Change::Coordinate { term: 1, transition: scale(3) };
-    scenario.assert_rejects(again, "stale: the app has that many replicas already");
+    scenario.assert_rejects(again, "stale: the app already has that many replicas");
     scenario.coordinate(scale(9));
-    assert_eq!(replicas(&scenario), 4, "the rules bound what was decided under others");
+    assert_eq!(replicas(&scenario), 4, "the current bounds clamp an earlier decision");
 
     scenario.apply(manual(Some(Replicas::Count(1))));
     assert_eq!(replicas(&scenario), 1);
     let overruled = Change::Coordinate { term: 1, transition: scale(3) };
-    scenario.assert_rejects(overruled, "stale: the app was scaled by hand");
+    scenario.assert_rejects(overruled, "stale: the app was scaled manually");
     scenario.apply(manual(Some(Replicas::All)));
     assert_eq!(replicas(&scenario), 0);
     scenario.apply(manual(Some(Replicas::Count(3))));
     scenario.apply(manual(None));
-    assert_eq!(replicas(&scenario), 3, "it goes on from where the app is");
+    assert_eq!(replicas(&scenario), 3, "the autoscaler continues from the current count");
 
-    // Another spec that says a number: what the autoscaler left behind means nothing.
+    // A spec without autoscaling ignores the last decision of the autoscaler.
     let plain = spec(&name(APP), &[80]);
     assert_eq!(scenario.fleet.replicas(&plain), Replicas::All);
 }
@@ -1141,14 +1149,14 @@ fn a_target_stays_drained_until_it_is_undrained() {
     assert_eq!(weight(&scenario), Some(Some(7)));
     scenario.apply(set(TargetOverride::Drain));
     assert_eq!(weight(&scenario), Some(Some(0)));
-    assert_eq!(scenario.fleet.apps[&name(APP)].wanted, first, "that is no new version");
+    assert_eq!(scenario.fleet.apps[&name(APP)].wanted, first, "draining a target creates no new version");
     let Reply::Apps { apps } = scenario.apply(set(TargetOverride::Drain)) else {
-        panic!("apps are answered")
+        panic!("expected Reply::Apps")
     };
     assert_eq!(apps[0].outcome, Outcome::Unchanged);
 
     scenario.apply_app(APP, &[80, 81], &[N1]);
-    assert_eq!(weight(&scenario), Some(Some(0)), "a new version changes nothing about it");
+    assert_eq!(weight(&scenario), Some(Some(0)), "the target stays drained in a new version");
     scenario.apply(set(TargetOverride::Undrain));
     assert_eq!(weight(&scenario), Some(Some(7)));
     scenario.apply(set(TargetOverride::Weigh(None)));
@@ -1177,11 +1185,11 @@ fn draining_the_last_target_of_a_pool_is_detected() {
     };
     assert_eq!(emptied(&app, "a:1", ""), ["blue"]);
     assert!(emptied(&app, "b:1", "").is_empty());
-    assert_eq!(emptied(&app, "b:1", "a:1"), [""], "one that is down takes nothing over");
+    assert_eq!(emptied(&app, "b:1", "a:1"), [""], "a target that is down does not count");
     let drained = TargetSetting { drained: Some(Timestamp(1)), weight: None };
     app.targets.insert("a:1".to_owned(), drained);
     assert_eq!(emptied(&app, "b:1", ""), [""]);
-    assert!(emptied(&app, "a:1", "").is_empty(), "it gets nothing already");
+    assert!(emptied(&app, "a:1", "").is_empty(), "the target is already drained");
 }
 
 #[test]
@@ -1219,20 +1227,20 @@ fn the_fleet_clock_is_monotonic_and_events_use_wall_clock_time() {
         scenario.apply(Change::UpdateMember { node, member });
     }
     scenario.apply_at(100_000, drain(N2));
-    assert_eq!(last(&scenario), Timestamp(100_000), "nobody has told the time of day yet");
+    assert_eq!(last(&scenario), Timestamp(100_000), "no wall-clock offset is set yet");
 
-    // Its leader had not applied the entry before when it stamped this one.
+    // The leader had not yet applied the previous entry when it timestamped this one.
     scenario.apply_at(40_000, drain(N3));
     let drain = scenario.fleet.members[&N3].drain.unwrap();
     assert_eq!((drain.started, drain.deadline), (Timestamp(100_000), Timestamp(160_000)));
 
-    // The fleet stood still for an hour: durations know nothing of it, people do.
+    // The cluster was down for an hour. Deadlines are unaffected, but event times include the gap.
     let day_offset = WallClockOffset::between(Timestamp(101_000), Timestamp(3_701_000));
     scenario.apply_at(101_000, Change::TakeControl { term: 2, node: N2, day_offset });
     assert_eq!((scenario.fleet.time, last(&scenario)), (Timestamp(101_000), Timestamp(3_701_000)));
     assert_eq!(scenario.fleet.members[&N3].drain.unwrap(), drain);
 
-    // The clock of the leader was wrong, and is put right: no event, and the same term.
+    // The leader's clock was wrong and is corrected: no event is recorded, and the term stays the same.
     let events = scenario.fleet.events.len();
     scenario
         .apply_at(102_000, Change::TakeControl { term: 2, node: N2, day_offset: WallClockOffset(-2_000) });
@@ -1248,7 +1256,8 @@ fn the_fleet_clock_is_monotonic_and_events_use_wall_clock_time() {
 #[test]
 fn members_have_the_same_clock_once_all_are_upgraded() {
     let mut all = Scenario::new();
-    // A leader of the first version, whose wall clock was ahead, left no trace but in the clocks of those who were there.
+    // A leader of the first release, whose wall clock was ahead, advanced only the clocks of members that applied its
+    // entry.
     all.index += 1;
     let change = Change::RemoveBalancer { name: "none".to_owned() };
     all.fleet.apply(all.index, &Command { request: None, time: Timestamp(9_000_000), change }).unwrap_err();
@@ -1277,18 +1286,18 @@ fn a_restored_app_keeps_its_history_unless_it_already_exists() {
         history.iter().map(|entry| (entry.version, entry.generation.0)).collect::<Vec<_>>()
     };
     let mut scenario = Scenario::new();
-    let Reply::Apps { apps } = scenario.apply(restore(&[80], 2)) else { panic!("apps are answered") };
+    let Reply::Apps { apps } = scenario.apply(restore(&[80], 2)) else { panic!("expected Reply::Apps") };
     assert_eq!((apps[0].outcome, apps[0].version), (Outcome::Created, 4));
-    assert_eq!(versions(&scenario), [(1, 0), (2, 0), (4, 5)], "none of the past is a generation here");
+    assert_eq!(versions(&scenario), [(1, 0), (2, 0), (4, 5)], "restored versions have no generation");
     assert_eq!(scenario.assignments(N1), "5 prepare [80]");
 
-    // It can be gone back to.
+    // The app can be rolled back to a restored version.
     let back = Change::Rollback { app: name(APP), to: Some(2), if_version: None, placed: vec![N1] };
     scenario.apply(back);
     let app = &scenario.fleet.apps[&name(APP)];
     assert_eq!((app.version, app.spec.description.as_str()), (5, "version 2"));
 
-    // By now it is an app like others, with a past of its own.
+    // The app exists now, so another restore keeps its current history.
     scenario.apply(restore(&[81], 3));
     assert_eq!(versions(&scenario), [(1, 0), (2, 0), (4, 5), (5, 6), (6, 7)]);
     let mut invalid = restore(&[82], 2);
@@ -1303,7 +1312,7 @@ fn module(digest: u8, change: ModuleChange) -> Change {
     Change::Module { module: flotilla_spec::ModuleDigest([digest; 32]), change }
 }
 
-/// Adds a part of a module of `size` bytes; `packed` has as many bytes as the part.
+/// Adds a part to a module of `size` bytes. The size of the part is the length of `packed`.
 fn part(digest: u8, size: u64, offset: u64, packed: &'static str) -> Change {
     let part = ModulePart { size: packed.len() as u64, packed: packed.into() };
     module(digest, ModuleChange::Add { size, offset, part })
@@ -1327,12 +1336,15 @@ fn no_app_is_accepted_without_all_of_its_modules() {
     scenario.assert_rejects(app_with_filter(7), &missing);
     let begun = scenario.index + 1;
     scenario.apply(part(7, 4, 0, "ab"));
-    scenario.assert_rejects(part(7, 4, 3, "d"), "stale: the module is shorter");
+    scenario.assert_rejects(
+        part(7, 4, 3, "d"),
+        "stale: the part leaves a gap or extends past the end of the module",
+    );
     scenario.assert_rejects(
         module(7, ModuleChange::Complete { begun }),
         "stale: parts of the module are missing",
     );
-    // Two bring it at the same time.
+    // Two clients upload the module concurrently.
     scenario.apply(part(7, 4, 0, "ab"));
     scenario.apply(part(7, 4, 2, "cd"));
     scenario.apply(part(7, 4, 2, "cd"));
@@ -1361,7 +1373,7 @@ fn a_corrupt_module_or_one_with_the_wrong_size_can_be_uploaded_again() {
     assert!(scenario.fleet.modules.is_empty());
     scenario.apply(part(7, 2, 0, "ab"));
     scenario.apply(module(7, ModuleChange::Complete { begun: scenario.index }));
-    let error = "stale: the module is not known to be damaged";
+    let error = "stale: the module is incomplete or already verified";
     scenario.assert_rejects(module(7, ModuleChange::Discard { begun: scenario.index - 1 }), error);
 }
 
@@ -1374,7 +1386,7 @@ fn a_module_is_deleted_when_no_version_references_it_and_no_client_holds_it() {
         scenario.apply(module(digest, ModuleChange::Complete { begun: scenario.index }));
     }
     let generation = {
-        let Reply::Apps { apps } = scenario.apply(app_with_filter(7)) else { panic!("apps are answered") };
+        let Reply::Apps { apps } = scenario.apply(app_with_filter(7)) else { panic!("expected Reply::Apps") };
         apps[0].generation
     };
     let unused = |scenario: &Scenario, time| {
@@ -1388,15 +1400,15 @@ fn a_module_is_deleted_when_no_version_references_it_and_no_client_holds_it() {
     let forget = |begun| ModuleChange::Forget { begun };
     let unreferenced = unused(&scenario, 2 * hour);
     assert_eq!(unreferenced, [module(8, forget(scenario.index - 2))]);
-    // Somebody asks for it, just before the leader has decided.
+    // A client holds the module just before the leader's deletion is applied.
     scenario.apply_at(2 * hour, module(8, ModuleChange::Hold));
     let rejection = scenario.try_apply(unreferenced[0].clone()).unwrap_err();
-    assert_eq!(rejection.to_string(), "stale: somebody has asked for the module");
+    assert_eq!(rejection.to_string(), "stale: the module was requested recently");
     scenario.apply_at(3 * hour, unreferenced[0].clone());
     assert_eq!(scenario.fleet.modules.len(), 1);
 
     scenario.apply(Change::DeleteApp { app: name(APP), if_version: None });
-    assert_eq!(unused(&scenario, 4 * hour), [], "a node has the app yet");
+    assert_eq!(unused(&scenario, 4 * hour), [], "a node still has the app");
     scenario.coordinate(Transition::Forget { node: N1, app: name(APP), generation });
     let last = unused(&scenario, 4 * hour);
     scenario.apply_at(4 * hour, last[0].clone());

@@ -1,4 +1,4 @@
-//! Random commands: some that fit the fleet at hand, some that make no sense at all.
+//! Strategies for random commands: some are valid for the current fleet, and some are nonsense.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ pub(crate) fn name(number: usize) -> AppName {
     AppName::parse(&format!("app-{number}")).unwrap()
 }
 
-/// The smallest app there is, with these ports.
+/// A minimal app spec with these ports.
 pub(crate) fn spec(app: &AppName, ports: &[u16]) -> AppSpec {
     AppSpec {
         name: app.clone(),
@@ -84,12 +84,12 @@ pub(crate) fn arbitrary_spec() -> impl Strategy<Value = AppSpec> {
     )
 }
 
-/// One of two.
+/// One of two module digests, selected by `number`.
 fn module(number: u64) -> ModuleDigest {
     ModuleDigest([(number / 4 % 2) as u8; 32])
 }
 
-/// Modules have two bytes, and come in one part or in two.
+/// Modules are two bytes long, and are uploaded in one or two parts.
 fn arbitrary_module_change() -> impl Strategy<Value = Change> {
     (0..8_u64, 0..12_u64, 0..2_u64).prop_map(|(number, kind, offset)| {
         let begun = number;
@@ -138,7 +138,7 @@ fn arbitrary_member() -> impl Strategy<Value = Member> {
     (0..6_usize, arbitrary_availability(), any::<(u16, u16)>(), vec(any::<u16>(), 0..3), ".{0,6}").prop_map(
         |(number, availability, pool, reserved_ports, zone)| Member {
             availability,
-            // Mostly a pool that is small enough to run out of.
+            // Usually a port pool that is small enough to be exhausted.
             port_pool: if number < 5 { (20_000, 20_003) } else { pool },
             reserved_ports,
             labels: [("zone".to_owned(), zone.clone())].into(),
@@ -166,7 +166,7 @@ fn arbitrary_balancer() -> impl Strategy<Value = Balancer> {
     )
 }
 
-/// Some that apps hold, some that they would like to.
+/// Ports that often collide with the fixed or allocated ports of apps.
 fn arbitrary_port() -> impl Strategy<Value = u16> {
     prop_oneof![Just(0_u16), 8000..8006_u16, 20_000..20_005_u16, 7400..7410_u16]
 }
@@ -226,7 +226,7 @@ fn arbitrary_transition() -> impl Strategy<Value = Transition> {
     })
 }
 
-/// The first versions of an app, as a backup has them.
+/// The first `count` versions of an app, as stored in a backup.
 pub(crate) fn history_of(spec: &AppSpec, count: u64) -> Vec<HistoryEntry> {
     let entry = |version| HistoryEntry {
         version,
@@ -329,7 +329,7 @@ pub(crate) fn arbitrary_command() -> impl Strategy<Value = Command> {
     })
 }
 
-/// What to do next, to be made fit for the fleet it meets.
+/// A random change that is adapted to the state of the fleet before it is applied.
 #[derive(Clone, Debug)]
 pub(crate) struct Intent {
     pub(crate) pick: (usize, usize, usize),
@@ -341,7 +341,8 @@ pub(crate) fn arbitrary_intent() -> impl Strategy<Value = Intent> {
 }
 
 impl Intent {
-    /// Three times in four about something that exists, so that random walks get far.
+    /// Adapts the change to the fleet. Three times out of four it refers to existing objects, so that random walks
+    /// reach deep states.
     pub(crate) fn adapt(&self, fleet: &Fleet) -> Change {
         let (first, second, third) = self.pick;
         if fleet.members.is_empty() {

@@ -1,4 +1,4 @@
-//! Bytes of the log and of snapshots: what was written is what is read, by this version and the next.
+//! Encoding of log entries and snapshots: it round-trips, and stays readable by later versions.
 
 use std::{fmt::Write as _, path::PathBuf, time::Duration};
 
@@ -7,7 +7,8 @@ use proptest::{collection::vec, prelude::*};
 
 use crate::arbitrary::{arbitrary_command, arbitrary_intent, build_fleet, history_of, member, name, spec};
 
-/// Encodings that stores out there hold. `UPDATE=1` writes new ones; never overwrite one that was released.
+/// Compares `bytes` with a golden file of an encoding that deployed stores contain. `UPDATE=1` writes the file; never
+/// overwrite a released one.
 fn check_golden(file: &str, bytes: &[u8]) -> Vec<u8> {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testdata").join(file);
     let mut hex = String::new();
@@ -117,7 +118,7 @@ fn every_command() -> Batch {
     Batch(changes.into_iter().map(command).collect())
 }
 
-/// One answer of each kind.
+/// One apply result of each kind.
 fn every_result() -> Vec<ApplyResult> {
     let app = name(1);
     let node = "n2".to_owned();
@@ -190,11 +191,11 @@ fn the_encoding_of_results_is_stable() {
 fn the_encoding_of_a_fleet_is_stable() {
     let fleet = small_fleet();
     assert!(!fleet.apps.is_empty() && !fleet.rollouts.is_empty() && !fleet.assignments.is_empty());
-    assert_eq!(fleet.balancers.len(), 4, "one was removed");
+    assert_eq!(fleet.balancers.len(), 4, "one balancer was removed");
     assert_eq!(decode_fleet(&check_golden("fleet.hex", &encode_fleet(&fleet))), Ok(fleet));
 }
 
-/// The first release is commit 2eaca63, whose fleets had no time of their own.
+/// The first release is commit 2eaca63, whose snapshots did not store the fleet's clock.
 #[test]
 fn a_fleet_of_the_first_release_resumes_from_its_newest_timestamp() {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testdata/fleet-2eaca63.hex");
@@ -275,7 +276,7 @@ fn data_written_by_a_newer_version_fails_to_decode() {
     check(&[1, 0x0a, 0x03, 0x9a, 0x06, 0x00]);
     // Availability 9.
     check(&[1, 0x0a, 0x06, 0x32, 0x04, 0x08, 0x01, 0x10, 0x09]);
-    // An app spec with a field of the future.
+    // An app spec with an unknown field.
     let batch = Batch(vec![every_command().0.remove(4)]);
     let bytes = encode_batch(&batch);
     let at = bytes.windows(6).position(|window| window == b"\"name\"").unwrap();
@@ -305,7 +306,7 @@ proptest! {
 
     #[test]
     fn a_batch_round_trips(mut commands in vec(arbitrary_command(), 0..6)) {
-        // The same changes once more, for a user whose name is written down with them.
+        // Repeat the same changes, attributed to a user.
         let by_user = |command: &Command| {
             let change = Change::By { who: "ann".to_owned(), change: Box::new(command.change.clone()) };
             Command { change, ..command.clone() }

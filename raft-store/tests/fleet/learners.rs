@@ -1,16 +1,16 @@
-//! A fleet of a thousand nodes, most of them learners: how long one change takes to be at all of them.
+//! Measures how long one change takes to reach a thousand nodes, most of them learners.
 //!
-//! Simulated: each learner is the state machine's value alone, in this process. It gets the bytes of the
-//! snapshot and of each log entry, as the leader would send them to it, decodes and applies them on its
-//! own, and finds what has changed for it. Not simulated: disks, the network, the proxies.
+//! Each learner is simulated by only its state machine, in this process. It receives the encoded snapshot and log
+//! entries as the leader would send them, decodes and applies them, and computes which apps changed. Disks, the network
+//! and the proxies are not simulated.
 //!
-//! The bytes are made once, whatever the number of learners. What each makes of them it does on a machine of
-//! its own in a real fleet, so one learner's share is what it adds there; here a few processors do it a thousand times.
+//! The data is encoded once, regardless of the number of learners. In a real fleet each learner runs on its own
+//! machine, so only the time of one learner adds to the latency; here a few CPUs do the work of all thousand.
 #![allow(
     clippy::unwrap_used,
     clippy::print_stderr,
     clippy::disallowed_methods,
-    reason = "a measurement says what it measured in real time, and ends where it goes wrong"
+    reason = "a measurement uses real time, prints its results, and fails by panicking"
 )]
 
 use std::{
@@ -31,7 +31,7 @@ const REPLICAS: usize = 3;
 
 struct Leader {
     fleet: Fleet,
-    /// What was written since it was emptied last.
+    /// The log entries written since this list was last cleared.
     entries: Vec<(u64, Vec<u8>)>,
 }
 
@@ -45,7 +45,7 @@ impl Leader {
         self.entries.push((index, encode_batch(&batch)));
     }
 
-    /// A rollout without a bake: asked for, shifted, complete.
+    /// Runs a rollout without a bake period: apply, shift, complete.
     fn roll_out(&mut self, app: usize, port: u16) -> (AppName, GenerationId) {
         let json = format!(r#"{{"name":"app-{app}","listen":[0],"targets":["10.0.0.1:{port}"]}}"#);
         let spec = AppSpec::from_json(json.as_bytes()).unwrap();
@@ -69,7 +69,7 @@ impl Leader {
     }
 }
 
-/// One node's copy, from what came over the wire.
+/// One node's copy of the fleet, decoded from the replicated bytes.
 struct Learner {
     fleet: Arc<Fleet>,
     install_time: Duration,
@@ -83,7 +83,7 @@ impl Learner {
         Self { fleet, install_time: started.elapsed(), apply_time: Duration::ZERO }
     }
 
-    /// Returns the apps of which something has changed.
+    /// Applies the entries and returns the number of apps that changed.
     fn apply_entries(&mut self, entries: &[(u64, Vec<u8>)]) -> usize {
         let started = Instant::now();
         let before = self.fleet.clone();
@@ -98,7 +98,7 @@ impl Learner {
     }
 }
 
-/// The median and the longest.
+/// The median and the maximum of a per-learner duration.
 fn median_and_max(learners: &[Learner], duration: impl Fn(&Learner) -> Duration) -> (Duration, Duration) {
     let mut times: Vec<Duration> = learners.iter().map(duration).collect();
     times.sort_unstable();
@@ -125,7 +125,7 @@ fn member(number: usize) -> Member {
     Member { zone: format!("zone-{}", number % 3), ..flotilla_raft_store::testing::member(&name, "0.1.0") }
 }
 
-/// On all processors; the time until the last one is done.
+/// Runs `work` for every learner on all CPUs, and returns the total elapsed time.
 fn run_in_parallel<T: Send>(learners: &mut [T], work: impl Fn(&mut T) + Sync) -> Duration {
     let threads = thread::available_parallelism().map_or(1, usize::from);
     let started = Instant::now();
@@ -164,7 +164,7 @@ fn one_change_reaches_a_thousand_learners_within_a_second() {
         median_and_max(&learners, |learner| learner.apply_time),
     );
     eprintln!(
-        "of that one learner, median and longest: snapshot {:.1?}, {:.1?}; entries {:.1?}, {:.1?}",
+        "per learner, median and maximum: snapshot {:.1?}, {:.1?}; entries {:.1?}, {:.1?}",
         snapshot_times.0, snapshot_times.1, entry_times.0, entry_times.1
     );
     let mut serve = 0;

@@ -1,4 +1,4 @@
-//! The replicated value: what commands do to it, and how it is written down.
+//! Tests of the replicated state: applying commands, and encoding.
 
 #![allow(clippy::unwrap_used, clippy::cast_possible_truncation, reason = "tests")]
 

@@ -1,4 +1,4 @@
-//! What holds of every fleet, whatever commands it is fed.
+//! Property tests: invariants of the fleet under any sequence of commands.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,7 +27,7 @@ fn without_requests(fleet: &Fleet) -> Fleet {
     Fleet { index: 0, time: Timestamp(0), requests: Default::default(), ..fleet.clone() }
 }
 
-/// `Fleet::apps_changed_since`, by looking at everything.
+/// A brute-force reference implementation of `Fleet::apps_changed_since`.
 fn changed_apps(before: &Fleet, after: &Fleet) -> BTreeSet<AppName> {
     let mut names = BTreeSet::new();
     for (one, other) in [(before, after), (after, before)] {
@@ -50,7 +50,7 @@ fn missing<'a, K: Ord, V: PartialEq>(
     one.iter().filter(move |(key, value)| !has(key, value)).map(|(key, _)| key)
 }
 
-/// Applies to both replicas and asks what must hold of every step.
+/// Applies a command to both replicas and checks the invariants of every step.
 fn step(
     first: &mut Fleet,
     second: &mut Fleet,
@@ -64,7 +64,11 @@ fn step(
     prop_assert_eq!(first.check(), Ok(()), "after {:?}", command);
     prop_assert_eq!(first.apps_changed_since(&before), changed_apps(&before, first), "after {:?}", command);
     if result.is_err() {
-        prop_assert_eq!(without_requests(first), without_requests(&before), "a refusal changed something");
+        prop_assert_eq!(
+            without_requests(first),
+            without_requests(&before),
+            "a rejected command changed the fleet"
+        );
     }
     let placed_again = match &command.change {
         Change::Coordinate {
@@ -79,7 +83,11 @@ fn step(
     let desired_before = all_desired(&before);
     for (key, desired) in all_desired(first) {
         let is_monotonic = desired_before.get(&key).is_none_or(|was| *was <= desired);
-        prop_assert!(is_monotonic || placed_again.as_ref() == Some(&key), "{:?} went down", key);
+        prop_assert!(
+            is_monotonic || placed_again.as_ref() == Some(&key),
+            "the desired state of {:?} moved backwards",
+            key
+        );
     }
     Ok(result)
 }
@@ -149,7 +157,7 @@ proptest! {
     }
 }
 
-/// Guards the walks themselves: they must come everywhere, or they prove nothing.
+/// Checks the generator itself: the properties prove nothing about states that the random walks never reach.
 #[test]
 fn random_walks_reach_every_state() {
     let expected = [
@@ -189,6 +197,6 @@ fn random_walks_reach_every_state() {
         );
     }
     for state in expected {
-        assert!(reached.contains(state), "no walk led to {state}: {reached:?}");
+        assert!(reached.contains(state), "no walk reached {state}: {reached:?}");
     }
 }

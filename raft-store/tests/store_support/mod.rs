@@ -1,7 +1,7 @@
-//! What the tests of the store share: entries that follow from their index, and a way to run this very test
-//! binary a second time as the process that is killed.
+//! Shared helpers of the store tests: entries derived from their index, and a way to run this test binary as a child
+//! process to kill.
 #![allow(dead_code, reason = "each test file uses its own part")]
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 #![allow(clippy::result_large_err, reason = "openraft's errors")]
 
 use std::{
@@ -50,7 +50,7 @@ pub(crate) async fn open(dir: &Path) -> Result<OpenedStore, OpenError> {
     Store::open(dir, StoreOptions::default()).await
 }
 
-/// Returns when another store may open the directory.
+/// Closes the store and waits until its directory can be opened again.
 pub(crate) async fn close(opened: OpenedStore) {
     let status = opened.status.clone();
     drop(opened);
@@ -61,7 +61,7 @@ pub(crate) fn log_id(index: u64) -> LogId {
     LogId::new(CommittedLeaderId::new(1, NodeId(7)), index)
 }
 
-/// Every 17th takes several chunks, the others one.
+/// The test entry for `index`. Every 17th entry spans several chunks, and the others fit in one.
 pub(crate) fn entry(index: u64) -> Entry {
     let bytes = if index % 17 == 3 { 20_000 } else { index * 37 % 500 };
     entry_with_size(index, usize::try_from(bytes).unwrap())
@@ -94,8 +94,8 @@ pub(crate) async fn build_snapshot(opened: &mut OpenedStore) {
     opened.state_machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
 }
 
-/// The log goes from after its purged entries to its last one, every entry is the one that was written, and
-/// it has reached `acked`.
+/// Checks that the log is contiguous after its purged entries, that every entry matches what was written, and that it
+/// contains `acked`.
 pub(crate) async fn check_log(log: &mut LogStore, acked: Option<u64>) -> LogState<TypeConfig> {
     let state = log.get_log_state().await.unwrap();
     let begin = state.last_purged_log_id.map_or(0, |purged| purged.index + 1);
@@ -124,7 +124,7 @@ pub(crate) fn vote(term: u64) -> Vote {
     Vote::new(term, NodeId(7))
 }
 
-/// Runs the ignored test `name` of this binary in a process of its own.
+/// Runs the ignored test `name` of this binary in a child process.
 pub(crate) fn spawn_child(name: &str, dir: &Path) -> (Child, BufReader<ChildStdout>) {
     let mut child = Process::new(std::env::current_exe().unwrap())
         .args(["--ignored", "--exact", name, "--nocapture"])
@@ -137,7 +137,7 @@ pub(crate) fn spawn_child(name: &str, dir: &Path) -> (Child, BufReader<ChildStdo
     (child, stdout)
 }
 
-/// Reads up to and including the line `wanted`.
+/// Reads up to and including the line `expected`.
 pub(crate) fn wait_for_line(stdout: &mut BufReader<ChildStdout>, expected: &str) {
     let mut line = String::new();
     while stdout.read_line(&mut line).unwrap() > 0 {
@@ -146,7 +146,7 @@ pub(crate) fn wait_for_line(stdout: &mut BufReader<ChildStdout>, expected: &str)
         }
         line.clear();
     }
-    panic!("the child ended without saying `{expected}`");
+    panic!("the child exited without printing `{expected}`");
 }
 
 pub(crate) fn copy_dir(from: &Path, to: &Path) {
@@ -162,13 +162,13 @@ pub(crate) fn copy_dir(from: &Path, to: &Path) {
     }
 }
 
-/// Calls the peers of this process directly; whoever is not in the map does not answer.
+/// An in-process Raft network. Nodes that are not in the map are unreachable.
 #[derive(Clone, Default)]
 pub(crate) struct Network {
     pub(crate) peers: Arc<Mutex<BTreeMap<NodeId, Raft>>>,
 }
 
-/// The way to one peer.
+/// The connection to one peer.
 pub(crate) struct PeerClient {
     network: Network,
     target: NodeId,
@@ -238,7 +238,7 @@ fn not_connected() -> std::io::Error {
     std::io::ErrorKind::NotConnected.into()
 }
 
-/// A node that peers reach through `network`.
+/// Starts a Raft node and registers it in `network`.
 pub(crate) async fn start(opened: OpenedStore, network: &Network) -> Raft {
     let config = Arc::new(recommended_config(Timings::faster(10)));
     let node = opened.identity.node;
@@ -249,8 +249,8 @@ pub(crate) async fn start(opened: OpenedStore, network: &Network) -> Raft {
 
 pub(crate) const TIMEOUT: Option<Duration> = Some(Duration::from_secs(10));
 
-/// Makes `raft` the only voter and waits until it leads.
+/// Makes `raft` the only voter and waits until it is the leader.
 pub(crate) async fn become_leader(raft: &Raft) {
     raft.initialize(BTreeSet::from([identity().node])).await.unwrap();
-    raft.wait(TIMEOUT).state(openraft::ServerState::Leader, "the only voter leads").await.unwrap();
+    raft.wait(TIMEOUT).state(openraft::ServerState::Leader, "the only voter becomes leader").await.unwrap();
 }

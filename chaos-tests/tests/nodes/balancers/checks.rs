@@ -1,4 +1,4 @@
-//! Balancers that ask: HAProxy's agent checks, check ports, `/readyz`.
+//! Load balancers that poll: HAProxy's agent checks, TCP check ports and `/readyz`.
 
 use std::{net::SocketAddr, process::Command};
 
@@ -27,13 +27,11 @@ async fn query_agent(address: SocketAddr, app: &str) -> Result<String, String> {
 
 async fn wait_for_agent_response(fleet: &TestFleet, node: usize, app: &str, expected: &str) {
     let address = fleet.node(node).port(7402);
-    eventually(&format!("the agent of {node} says {expected:?} of {app}"), SOON, async || match query_agent(
-        address, app,
-    )
-    .await
-    {
-        Ok(response) if response == expected => Ok(()),
-        other => Err(format!("{other:?}")),
+    eventually(&format!("the agent check of node {node} returns {expected:?} for {app}"), SOON, async || {
+        match query_agent(address, app).await {
+            Ok(response) if response == expected => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
     })
     .await;
 }
@@ -50,7 +48,7 @@ async fn nodes_report_app_health_through_agent_checks_check_ports_and_readyz() {
     wait_for_agent_response(&fleet, 1, "web", "ready up 100%\n").await;
     wait_for_agent_response(&fleet, 1, "mail", "maint\n").await;
     wait_for_agent_response(&fleet, 1, "No App", "down #no such app\n").await;
-    // HAProxy sends `agent-send` as it is written, perhaps without an end of line.
+    // HAProxy sends `agent-send` verbatim, possibly without a newline.
     let mut stream = TcpStream::connect(fleet.node(1).port(7402)).await.unwrap();
     stream.write_all(b"web").await.unwrap();
     let mut response = String::new();
@@ -65,12 +63,12 @@ async fn nodes_report_app_health_through_agent_checks_check_ports_and_readyz() {
     assert_eq!(get(admin, "/readyz?app=web").await.unwrap().0, 200);
     assert_eq!(get(admin, "/readyz?app=mail").await.unwrap().0, 503);
 
-    // A session holds the node while it stops.
+    // An open session keeps the node draining during shutdown.
     let mut held = TcpStream::connect(fleet.node(1).port(8080)).await.unwrap();
     held.write_all(b"whoami\n").await.unwrap();
     held.read_u8().await.unwrap();
     fleet.node(1).signal(Signal::SIGTERM);
-    eventually("the strict port is closed and readyz is red", SOON, async || {
+    eventually("the strict port is closed and readyz returns 503", SOON, async || {
         let (status, _) = get(admin, "/readyz?app=web").await?;
         if status == 503 && !open(7411).await { Ok(()) } else { Err(format!("{status}")) }
     })

@@ -1,15 +1,15 @@
-//! How long balancers take to follow: from the moment the leader knows that a node serves, to the moment the
-//! balancer was seen to have it.
+//! Measures the sync delay of load balancers: from when the leader knows that a node serves until the change is
+//! observed in the balancer.
 
 use flotilla_chaos_tests::{client::get, peers, process::TestFleet, spec};
 
 use super::support::{fleet_with_web, wait_for_balancer};
 
 const CHANGES: usize = 60;
-/// The moves of one change: each node's endpoint goes to another port.
+/// Endpoint updates per change: each node's endpoint moves to another port.
 const UPDATES_PER_CHANGE: u64 = 3;
 
-/// The leader's histogram: upper bounds in seconds, ascending, and how many took no longer.
+/// Returns the leader's delay histogram: ascending upper bounds in seconds, with cumulative counts.
 async fn delay_histogram(fleet: &TestFleet, balancer: &str) -> Vec<(f64, u64)> {
     let leader = fleet.leader().await;
     let (_, metrics) = get(fleet.node(leader).admin_address(), "/metrics").await.unwrap();
@@ -25,7 +25,7 @@ async fn delay_histogram(fleet: &TestFleet, balancer: &str) -> Vec<(f64, u64)> {
     buckets.map(read).collect()
 }
 
-/// The upper bound, in milliseconds, of the bucket that has the change at this place.
+/// Returns the upper bound, in milliseconds, of the bucket that contains the given percentile.
 fn quantile(buckets: &[(f64, u64)], percent: u64) -> f64 {
     let all = buckets.last().unwrap().1;
     let rank = (all * percent).div_ceil(100);

@@ -1,4 +1,4 @@
-//! Envoy, which subscribes to endpoints.
+//! Envoy, which subscribes to endpoints over xDS.
 
 use std::{net::SocketAddr, process::Command};
 
@@ -23,7 +23,7 @@ pub(crate) struct Envoy {
     admin: SocketAddr,
 }
 
-/// `delta`: the incremental protocol; else the state of the world.
+/// Starts Envoy with incremental xDS if `delta` is set, and otherwise with state-of-the-world xDS.
 pub(crate) fn start(fleet: &TestFleet, delta: bool) -> Option<Envoy> {
     let envoy = peers::program("envoy")?;
     let address = fleet.spare_address(9);
@@ -117,7 +117,7 @@ async fn check_endpoint_updates(delta: bool) {
     held.write_all(b"whoami\n").await.unwrap();
     held.read_u8().await.unwrap();
     fleet.node(1).signal(Signal::SIGTERM);
-    eventually("Envoy has n2 as draining", SOON, async || {
+    eventually("Envoy marks n2 as draining", SOON, async || {
         let (_, clusters) = get(envoy.admin, "/clusters").await?;
         let address = fleet.node(1).port(8080).to_string();
         let mut lines = clusters.lines().filter(|line| line.starts_with("web::") && line.contains(&address));
@@ -141,7 +141,7 @@ async fn envoy_tracks_the_nodes_with_delta_xds() {
     check_endpoint_updates(true).await;
 }
 
-/// Half of this drain is an hour: it goes on because Envoy has confirmed.
+/// Without confirmation the drain would wait an hour, half of its deadline, so it finishes only because Envoy confirms.
 async fn check_drain(delta: bool, with_admin: bool) {
     if peers::program("envoy").is_none() {
         return;
@@ -200,14 +200,14 @@ async fn envoy_keeps_its_endpoints_during_a_leader_change_and_syncs_with_the_new
 async fn an_envoy_balancer_is_waiting_until_an_envoy_connects() {
     let (fleet, _echo) = fleet_with_web().await;
     fleet.cli(["balancer", "add", "envoy", "mesh", "--port", "7403"]).await.assert_exit(0);
-    eventually("it is waited for", SOON, async || match status(&fleet, "mesh").await {
+    eventually("the balancer is waiting", SOON, async || match status(&fleet, "mesh").await {
         status if status["state"] == "waiting" => Ok(()),
         other => Err(format!("{other}")),
     })
     .await;
 }
 
-/// By default Envoy would send to all of them as soon as fewer than half are healthy.
+/// By default, Envoy enters panic mode and sends to all endpoints once fewer than half are healthy.
 #[tokio::test]
 async fn envoy_sends_nothing_to_draining_nodes_even_if_they_are_the_majority() {
     if peers::program("envoy").is_none() {
@@ -232,7 +232,7 @@ async fn envoy_sends_nothing_to_draining_nodes_even_if_they_are_the_majority() {
         }
         opened
     };
-    let before = eventually("the connection that tried the way is counted", SOON, async || {
+    let before = eventually("the first test connection is counted", SOON, async || {
         let now = opened().await;
         match now.iter().flatten().any(|count| !count.ends_with(" 0")) {
             true => Ok(now),
@@ -241,10 +241,10 @@ async fn envoy_sends_nothing_to_draining_nodes_even_if_they_are_the_majority() {
     })
     .await;
     Load::tcp([envoy.frontend]).operations(300).run().await.assert_clean();
-    eventually("the first node has counted them", SOON, async || {
+    eventually("the first node has counted the connections", SOON, async || {
         let now = opened().await;
         if now[0] != before[0] { Ok(()) } else { Err(format!("{now:?}")) }
     })
     .await;
-    assert_eq!(opened().await[1..], before[1..], "Envoy sends to nodes that drain");
+    assert_eq!(opened().await[1..], before[1..], "Envoy sent connections to draining nodes");
 }

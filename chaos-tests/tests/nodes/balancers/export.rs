@@ -1,4 +1,4 @@
-//! `flotilla lb export`, read by the programs that it is for.
+//! Tests the output of `flotilla lb export` with the load balancers that consume it.
 
 use std::{
     fs,
@@ -79,7 +79,7 @@ async fn exported_udp_ports_forward_datagrams_through_nginx_and_envoy() {
         fleet.cli(["lb", "export", format, "--file", &file]).await.assert_exit(0);
         file
     };
-    // The balancers listen on every address, and the nodes on their own ones, which are closer.
+    // The balancers bind the wildcard address, and the nodes' more specific bindings take precedence.
     let frontend = (fleet.spare_address(5), PORT);
     let wait_for_forwarding = async |balancer: &str| {
         let client = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
@@ -88,7 +88,7 @@ async fn exported_udp_ports_forward_datagrams_through_nginx_and_envoy() {
             client.send(b"ping").await.map_err(|err| err.to_string())?;
             let mut response = [0; 64];
             let received = tokio::time::timeout(Duration::from_millis(500), client.recv(&mut response)).await;
-            match received.map_err(|_| "no answer")?.map_err(|err| err.to_string())? {
+            match received.map_err(|_| "no response")?.map_err(|err| err.to_string())? {
                 4 if response.starts_with(b"ping") => Ok(()),
                 length => Err(format!("{:?}", &response[..length])),
             }
@@ -116,18 +116,19 @@ async fn exported_udp_ports_forward_datagrams_through_nginx_and_envoy() {
     }
 }
 
-/// Waits until the file says this of the nodes, and the command that is run after each change has seen it.
+/// Waits until the exported file has these node states, and the `--exec` command has copied it.
 async fn wait_for_export(file: &Path, copy: &Path, states: [&str; 3]) {
-    eventually(&format!("the export says {states:?}"), SOON, async || {
+    eventually(&format!("the export has the states {states:?}"), SOON, async || {
         let text = fs::read_to_string(file).map_err(|err| err.to_string())?;
-        let services: serde_json::Value = serde_json::from_str(&text).expect("nobody reads half a file");
+        let services: serde_json::Value =
+            serde_json::from_str(&text).expect("the file is written atomically");
         let endpoints = services["items"][0]["endpoints"].as_array().ok_or_else(|| text.clone())?;
         let actual: Vec<_> = endpoints.iter().filter_map(|endpoint| endpoint["state"].as_str()).collect();
         let copied = fs::read_to_string(copy).unwrap_or_default();
         if actual == states && copied == text {
             Ok(())
         } else {
-            Err(format!("{actual:?}; the command saw {copied}"))
+            Err(format!("{actual:?}; the command copied {copied}"))
         }
     })
     .await;
@@ -158,7 +159,7 @@ async fn a_watched_export_tracks_drains_and_crashes_and_runs_its_command_after_e
     fleet.cli(["node", "undrain", "n2"]).await.assert_exit(0);
     wait_for_export(&file, &copy, ["ready", "ready", "ready"]).await;
 
-    // The one that knows dies.
+    // Kill the leader, which is the source of the node states.
     let leader = fleet.leader().await;
     fleet.node_mut(leader).kill();
     let mut states = ["ready"; 3];
@@ -171,6 +172,6 @@ async fn a_command_that_fails_after_an_export_is_reported() {
     let (fleet, _echo) = fleet_with_web().await;
     let file = fleet.directory().join("services.json").to_str().unwrap().to_owned();
     let export = ["lb", "export", "json", "--file", &file, "--exec", "exit 3"];
-    fleet.cli(export).await.assert_exit(1).assert_contains("`exit 3` ended with exit status: 3");
+    fleet.cli(export).await.assert_exit(1).assert_contains("`exit 3` failed with exit status: 3");
     assert!(Path::new(&file).exists());
 }

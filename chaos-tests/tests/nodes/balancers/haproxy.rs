@@ -1,4 +1,4 @@
-//! HAProxy over its runtime API.
+//! HAProxy, synced through its runtime API.
 
 use std::{net::SocketAddr, process::Command};
 
@@ -24,7 +24,7 @@ pub(crate) struct Haproxy {
     runtime: SocketAddr,
 }
 
-/// `slots`: of the backend's `server-template`.
+/// Returns a configuration with `slots` servers in its `server-template`, and the frontend and runtime API addresses.
 fn config(fleet: &TestFleet, slots: usize) -> (String, SocketAddr, SocketAddr) {
     let address = fleet.spare_address(9);
     let (frontend, runtime) = (SocketAddr::from((address, 8080)), SocketAddr::from((address, 9999)));
@@ -61,7 +61,7 @@ pub(crate) fn start(fleet: &TestFleet, slots: usize) -> Option<Haproxy> {
     let haproxy = peers::program("haproxy")?;
     let (config, frontend, runtime) = config(fleet, slots);
     let file = fleet.file("haproxy.cfg", &config);
-    // With a master, so that it can be reloaded.
+    // Master-worker mode, so that HAProxy can be reloaded.
     let process = Process::start(Command::new(haproxy).args(["-W", "-db", "-f", &file]), fleet.directory());
     Some(Haproxy { _process: process, frontend, runtime })
 }
@@ -76,7 +76,7 @@ impl Haproxy {
     }
 }
 
-/// Over its runtime API.
+/// Sends a command to HAProxy's runtime API, and returns the response.
 pub(crate) async fn runtime_command(runtime: SocketAddr, command: &str) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(runtime).await?;
     stream.write_all(format!("{command}\n").as_bytes()).await?;
@@ -85,7 +85,7 @@ pub(crate) async fn runtime_command(runtime: SocketAddr, command: &str) -> std::
     Ok(response)
 }
 
-/// The process id of the worker that answers.
+/// Returns the process id of the worker that serves the runtime API.
 pub(crate) async fn pid(runtime: SocketAddr) -> std::io::Result<String> {
     let info = runtime_command(runtime, "show info").await?;
     let pid = info.lines().find_map(|line| line.strip_prefix("Pid: ").map(str::to_owned));
@@ -96,7 +96,7 @@ pub(crate) async fn add(fleet: &TestFleet, haproxy: &Haproxy) {
     let address = haproxy.runtime.to_string();
     let options = "check inter 200ms";
     let add = ["balancer", "add", "haproxy", "edge", "--address", &address, "--options", options];
-    fleet.cli(add).await.assert_exit(0).assert_contains("balancer edge is told where apps serve");
+    fleet.cli(add).await.assert_exit(0).assert_contains("balancer edge was added and");
 }
 
 const ALL_READY: [&str; 3] = ["n1 ready", "n2 ready", "n3 ready"];
@@ -117,7 +117,7 @@ async fn haproxy_tracks_the_nodes_with_template_slots_and_dynamic_servers() {
     wait_until_forwarding(haproxy.frontend).await;
     Load::tcp([haproxy.frontend]).operations(300).run().await.assert_clean();
 
-    // A session holds the node while it stops: HAProxy sends nothing new, and keeps the session.
+    // An open session keeps the node draining: HAProxy sends no new connections, and the session stays open.
     let mut held = TcpStream::connect(fleet.node(1).port(8080)).await.unwrap();
     held.write_all(b"whoami\n").await.unwrap();
     fleet.node(1).signal(Signal::SIGTERM);
@@ -130,7 +130,7 @@ async fn haproxy_tracks_the_nodes_with_template_slots_and_dynamic_servers() {
     fleet.node_mut(1).start().await;
     wait_for_balancer(&fleet, "edge", "in sync", &ALL_READY).await;
     fleet.cli(["app", "delete", "web", "--yes", "--no-wait"]).await.assert_exit(0);
-    // A server that was added at run time and carries nothing may be gone before it is seen draining.
+    // An idle server that was added at run time may be deleted before it is observed draining.
     eventually("HAProxy sends nothing to the nodes", SOON, async || {
         let status = status(&fleet, "edge").await;
         let servers = status["servers"].as_array().cloned().unwrap_or_default();
@@ -145,7 +145,7 @@ async fn haproxy_tracks_the_nodes_with_template_slots_and_dynamic_servers() {
     assert!(status(&fleet, "edge").await.is_null());
 }
 
-/// This one neither checks its servers nor tries another one: it knows only what it is told, and late.
+/// This HAProxy has no health checks and no retries, so it depends entirely on updates, which are delayed.
 #[tokio::test]
 async fn a_stopping_node_accepts_connections_until_haproxy_confirms_the_drain() {
     let Some(haproxy) = peers::program("haproxy") else { return };
@@ -170,10 +170,13 @@ async fn a_stopping_node_accepts_connections_until_haproxy_confirms_the_drain() 
     wait_until_forwarding(frontend).await;
 
     let load = Load::tcp([frontend]).per_second(200).start();
-    // The leader, too, knows when it may go.
+    // The leader must also wait for the balancer before it exits.
     for node in [(fleet.leader().await + 1) % 3, fleet.leader().await] {
         fleet.node_mut(node).stop().await;
-        assert!(fleet.node(node).log().contains("no balancer sends anything new"), "node {node}");
+        assert!(
+            fleet.node(node).log().contains("all balancers have stopped sending new sessions"),
+            "node {node}"
+        );
         fleet.node_mut(node).start().await;
         fleet.wait_until_settled().await;
         wait_for_balancer(&fleet, "edge", "in sync", &ALL_READY).await;
@@ -192,16 +195,16 @@ async fn haproxy_is_synced_again_after_a_reload() {
     wait_for_balancer(&fleet, "edge", "in sync", &ALL_READY).await;
     let before = haproxy.pid().await.unwrap();
     haproxy._process.signal(Signal::SIGUSR2);
-    eventually("a new worker answers", SOON, async || match haproxy.pid().await {
+    eventually("a new worker responds", SOON, async || match haproxy.pid().await {
         Ok(pid) if pid != before => Ok(()),
         other => Err(format!("{other:?}")),
     })
     .await;
-    // The status may still be that of the worker before; the new one is asked itself.
+    // The balancer status may still describe the old worker, so query the new one directly.
     eventually("the new worker has the nodes", SOON, async || {
         let state = haproxy.runtime_command("show servers state web").await.map_err(|err| err.to_string())?;
         let serving = fleet.nodes().iter().filter(|node| {
-            // In operation, and with its weight.
+            // The server is running (state 2) and has its weight.
             let address = format!(" {} 2 ", node.cluster_address().ip());
             state.lines().any(|line| line.contains(&address) && line.contains(" 100 "))
         });
@@ -225,12 +228,12 @@ async fn haproxy_sync_errors_are_reported() {
         .cli(add)
         .await
         .assert_exit(0)
-        .assert_contains("as soon as it can be reached")
+        .assert_contains("will be synced once it is reachable")
         .assert_contains("refused");
-    // Nobody listens.
+    // HAProxy is not running yet.
     let status = wait_for_balancer(&fleet, "edge", "failing", &[]).await;
     assert!(status["problems"][0].as_str().unwrap().contains("refused"), "{status}");
-    // Its name is taken, and a path says nothing about the machine.
+    // A duplicate name is rejected, and so is a socket path without `--node`.
     let duplicate = ["balancer", "add", "haproxy", "edge", "--address", "127.0.0.1:1"];
     fleet.cli(duplicate).await.assert_exit(1).assert_contains("E0321");
     let socket = ["balancer", "add", "haproxy", "other", "--address", "/run/haproxy.sock"];
@@ -248,10 +251,7 @@ async fn haproxy_sync_errors_are_reported() {
         wait_for_balancer(&fleet, "edge", "drifting", &["n1 absent", "n2 absent", "n3 absent"]).await;
     let problems = status["problems"].as_array().unwrap();
     assert_eq!(problems.len(), 1, "{status}");
-    assert!(
-        problems[0].as_str().unwrap().starts_with("backend be_web: No such backend: write it"),
-        "{status}"
-    );
+    assert!(problems[0].as_str().unwrap().starts_with("backend be_web: No such backend: add it"), "{status}");
     wait_until_forwarding(haproxy.frontend).await;
 }
 
@@ -284,11 +284,11 @@ async fn a_new_leader_takes_over_the_balancer_and_the_old_one_stops_updating_it(
     add(&fleet, &haproxy).await;
     wait_for_balancer(&fleet, "edge", "in sync", &ALL_READY).await;
 
-    // The leader stands still with all it knows, and the next one changes what HAProxy has.
+    // The leader is paused with its state intact, and the new leader updates HAProxy.
     let old = fleet.leader().await;
     fleet.node(old).pause();
     let others: Vec<usize> = (0..3).filter(|node| *node != old).collect();
-    eventually("another node leads", SOON, async || {
+    eventually("another node is the leader", SOON, async || {
         let status = fleet.node(others[0]).status().await.map_err(|err| err.message().to_owned())?;
         match status.leader_name != fleet.node(old).name() && !status.leader_name.is_empty() {
             true => Ok(()),
@@ -300,25 +300,25 @@ async fn a_new_leader_takes_over_the_balancer_and_the_old_one_stops_updating_it(
         let address = format!(" {} ", fleet.node(old).cluster_address().ip());
         state.lines().find(|line| line.contains(&address)).map(str::to_owned)
     };
-    // Bit 0: in maintenance because somebody said so.
+    // Bit 0 of the admin state: forced into maintenance.
     let is_in_maintenance = |state: &str| {
         let line = old_slot(state).unwrap_or_default();
         line.split(' ').nth(6).and_then(|admin| admin.parse::<u32>().ok()).is_some_and(|admin| admin & 1 == 1)
     };
-    eventually("the new leader has taken the silent node out", SOON, async || {
+    eventually("the new leader has put the paused node into maintenance", SOON, async || {
         let state = haproxy.runtime_command("show servers state web").await.map_err(|err| err.to_string())?;
         if is_in_maintenance(&state) { Ok(()) } else { Err(state) }
     })
     .await;
-    // Back, it believes for a moment that it leads. It may only come in again when the new leader says so.
+    // After resuming, the old leader briefly still acts as the leader. Only the new leader may re-enable its server.
     let spec = spec::app("web", "8080", &[echo.address()], "[app.labels]\nround = \"2\"");
     fleet.node(old).resume();
     fleet.wait_until_settled().await;
     fleet.apply(&spec).await.assert_exit(0);
     wait_for_balancer(&fleet, "edge", "in sync", &ALL_READY).await;
-    assert_ne!(fleet.leader().await, old, "the old leader was elected again: the test shows nothing");
+    assert_ne!(fleet.leader().await, old, "the old leader was elected again, so the test is inconclusive");
 
-    // And when the leader dies for good.
+    // The same must work when the leader is killed.
     let leader = fleet.leader().await;
     fleet.node_mut(leader).kill();
     let expected: Vec<String> = (0..3)
@@ -329,7 +329,7 @@ async fn a_new_leader_takes_over_the_balancer_and_the_old_one_stops_updating_it(
     Load::tcp([haproxy.frontend]).operations(300).run().await.assert_clean();
 }
 
-/// HAProxy refuses all weights but those of its file there, and servers that are added at run time.
+/// With a static algorithm, HAProxy rejects weights other than the configured one, and servers added at run time.
 #[tokio::test]
 async fn a_backend_with_a_static_algorithm_syncs_and_reports_too_few_slots() {
     let Some(haproxy) = peers::program("haproxy") else { return };
@@ -348,8 +348,5 @@ async fn a_backend_with_a_static_algorithm_syncs_and_reports_too_few_slots() {
     drop(enough);
     let _too_few = start("static-rr", "flotilla 2 ");
     let status = wait_for_balancer(&fleet, "edge", "drifting", &["n1 ready", "n2 ready", "n3 absent"]).await;
-    assert!(
-        status["problems"][0].as_str().unwrap().contains("write a longer `server-template`"),
-        "{status:#}"
-    );
+    assert!(status["problems"][0].as_str().unwrap().contains("use a larger `server-template`"), "{status:#}");
 }

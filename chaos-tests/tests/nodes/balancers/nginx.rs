@@ -1,4 +1,4 @@
-//! nginx beside a node, told by a file.
+//! nginx on the same host as a node, synced through an included file.
 
 use std::{path::Path, process::Command};
 
@@ -75,10 +75,10 @@ async fn nginx_tracks_the_nodes_through_verified_reloads() {
     );
     Load::tcp([frontend]).operations(300).run().await.assert_clean();
 
-    // A main file that nginx refuses: what was there before stays, and the reason is told.
+    // If nginx rejects its main configuration, the previous one stays in effect and the error is reported.
     fleet.file("nginx.conf", &config.replace("proxy_pass web", "proxy_passes web"));
     fleet.node_mut(2).start().await;
-    eventually("the reason is told", SOON, async || {
+    eventually("the error is reported", SOON, async || {
         let status = super::support::status(&fleet, "local").await;
         let problems = status["problems"].to_string();
         if problems.contains("[emerg]") { Ok(()) } else { Err(problems) }

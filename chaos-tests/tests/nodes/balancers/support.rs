@@ -1,4 +1,4 @@
-//! What all balancers need: a process that ends with the test, a fleet with an app, and questions.
+//! Shared code for the balancer tests: a child process that ends with the test, a fleet with an app, and status queries.
 
 use std::{
     fs::File,
@@ -22,7 +22,7 @@ use serde_json::Value;
 
 use crate::PROGRAM;
 
-/// A balancer's process, whose words go to a file.
+/// A load balancer process whose output goes to a log file.
 pub(crate) struct Process {
     child: Child,
     log: PathBuf,
@@ -43,16 +43,16 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // Asked, it ends its workers too.
+        // SIGTERM makes the balancer stop its workers too.
         let _result = kill(Pid::from_raw(i32::try_from(self.child.id()).unwrap()), Signal::SIGTERM);
         drop(self.child.wait());
         if std::thread::panicking() {
-            eprintln!("---- the balancer said\n{}", std::fs::read_to_string(&self.log).unwrap_or_default());
+            eprintln!("---- balancer log\n{}", std::fs::read_to_string(&self.log).unwrap_or_default());
         }
     }
 }
 
-/// Three nodes that serve `web` on port 8080.
+/// Starts three nodes that serve `web` on port 8080.
 pub(crate) async fn fleet_with_web() -> (TestFleet, origin::Echo) {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let echo = origin::Echo::start("echo");
@@ -60,14 +60,14 @@ pub(crate) async fn fleet_with_web() -> (TestFleet, origin::Echo) {
     (fleet, echo)
 }
 
-/// What `balancer list` says of one.
+/// Returns the balancer's entry in `balancer list`, or null if there is none.
 pub(crate) async fn status(fleet: &TestFleet, balancer: &str) -> Value {
     let listed = fleet.cli(["balancer", "list", "-o", "json"]).await.assert_exit(0).json();
     let found = listed["items"].as_array().unwrap().iter().find(|item| item["name"] == balancer).cloned();
     found.unwrap_or(Value::Null)
 }
 
-/// Waits until `balancer list` shows these servers: `n1 ready`, in the order of the nodes.
+/// Waits until `balancer list` shows this state and these servers, such as `n1 ready`, in node order.
 pub(crate) async fn wait_for_balancer(
     fleet: &TestFleet,
     balancer: &str,
@@ -90,7 +90,7 @@ fn format_server(server: &Value) -> String {
     format!("{} {}", server["node"].as_str().unwrap(), server["seen"].as_str().unwrap())
 }
 
-/// Waits until a client gets through.
+/// Waits until a connection through the balancer reaches the origin.
 pub(crate) async fn wait_until_forwarding(frontend: SocketAddr) {
     eventually("the balancer forwards", SOON, async || whoami(frontend).await.map(drop)).await;
 }

@@ -1,4 +1,4 @@
-//! A real browser, driven over the DevTools protocol: each message is JSON and ends with a zero byte.
+//! Drives a headless Chromium over the DevTools protocol. Each message is JSON, terminated by a NUL byte.
 
 use std::{
     io,
@@ -18,10 +18,10 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-/// How long the browser may take to answer: it starts on a machine that also runs a fleet.
+/// The timeout for a DevTools response. It is long because the browser starts on a machine that also runs a fleet.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Between two looks at the page.
+/// The delay between two polls of the page.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) struct Browser {
@@ -29,15 +29,16 @@ pub(crate) struct Browser {
     writer: pipe::Sender,
     reader: BufReader<pipe::Receiver>,
     last_call_id: u64,
-    /// The page.
+    /// The ID of the DevTools session that is attached to the page.
     session: Option<String>,
-    /// What the page complained of: exceptions, and what its policy forbids.
+    /// Errors that the page reported: exceptions and Content Security Policy violations.
     pub(crate) errors: Vec<String>,
     _directory: tempfile::TempDir,
 }
 
 impl Browser {
-    /// `None`: there is none here. `hosts`: rules for names, as `MAP fleet.example 127.0.0.2`.
+    /// Starts Chromium, or returns `None` if it is not installed. `hosts` holds host resolver rules, such as `MAP
+    /// fleet.example 127.0.0.2`.
     pub(crate) async fn start(hosts: &str) -> Option<Self> {
         let program = peers::program("chromium")?;
         let directory = tempfile::tempdir().unwrap();
@@ -45,7 +46,7 @@ impl Browser {
         for name in ["in", "out"] {
             mkfifo(&path(name), Mode::S_IRWXU).unwrap();
         }
-        // The browser reads from descriptor 3, and writes to 4.
+        // The browser reads from file descriptor 3 and writes to 4.
         let mut command = Command::new("sh");
         command.args(["-c", "exec \"$0\" \"$@\" 3<in 4>out"]).arg(program).args([
             "--headless",
@@ -62,7 +63,7 @@ impl Browser {
             &format!("--user-data-dir={}", path("profile").display()),
         ]);
         if rustix::process::geteuid().is_root() {
-            // It does not start as root with it.
+            // Chromium refuses to run as root with the sandbox enabled.
             command.arg("--no-sandbox");
         }
         command
@@ -72,7 +73,7 @@ impl Browser {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::null());
-        // Both ends at once, so that neither waits for the other.
+        // Open the FIFOs read-write, so that opening does not wait for the browser.
         let mut open = pipe::OpenOptions::new();
         let writer = open.read_write(true).open_sender(path("in")).unwrap();
         let reader = BufReader::new(open.open_receiver(path("out")).unwrap());
@@ -105,7 +106,7 @@ impl Browser {
         self.writer.write_all(format!("{message}\0").as_bytes()).await.unwrap();
         loop {
             let response =
-                timeout(RESPONSE_TIMEOUT, self.read()).await.expect("the browser answers").unwrap();
+                timeout(RESPONSE_TIMEOUT, self.read()).await.expect("the browser responds in time").unwrap();
             if response["id"] == self.last_call_id {
                 assert!(response["error"].is_null(), "{method}: {response}");
                 return response["result"].clone();
@@ -115,7 +116,7 @@ impl Browser {
                 Some("Runtime.exceptionThrown") => {
                     self.errors.push(parameters["exceptionDetails"].to_string())
                 }
-                // What a node refuses is in the log, too.
+                // Skip network entries: the browser also logs every error response from a node.
                 Some("Log.entryAdded") if parameters["entry"]["source"] != "network" => {
                     self.errors.push(parameters["entry"]["text"].to_string());
                 }
@@ -133,10 +134,10 @@ impl Browser {
 
     pub(crate) async fn open(&mut self, url: &str) {
         self.call("Page.navigate", json!({ "url": url })).await;
-        self.wait_until("the page is there", "document.readyState === 'complete'").await;
+        self.wait_until("the page has loaded", "document.readyState === 'complete'").await;
     }
 
-    /// The value of an expression in the page.
+    /// Evaluates a JavaScript expression in the page and returns its value.
     pub(crate) async fn evaluate(&mut self, expression: &str) -> Value {
         let params = json!({ "expression": expression, "returnByValue": true, "awaitPromise": true });
         let response = self.call("Runtime.evaluate", params).await;
@@ -144,7 +145,7 @@ impl Browser {
         response["result"]["value"].clone()
     }
 
-    /// The text of an element; empty: it is not there.
+    /// Returns the text of an element, or an empty string if the element does not exist.
     pub(crate) async fn text(&mut self, selector: &str) -> String {
         let text = self.evaluate(&format!("document.querySelector({selector:?})?.innerText ?? ''")).await;
         text.as_str().unwrap().to_owned()
@@ -155,13 +156,17 @@ impl Browser {
         let deadline = Instant::now() + 2 * SOON;
         while self.evaluate(&format!("Boolean({expression})")).await != true {
             if Instant::now() >= deadline {
-                panic!("not within {:?}: {what}; instead: {}", 2 * SOON, self.text("body").await);
+                panic!(
+                    "timed out after {:?} waiting until {what}; page: {}",
+                    2 * SOON,
+                    self.text("body").await
+                );
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// With the mouse, in the middle of the first element that fits and can be seen.
+    /// Waits until the first element that matches `selector` is visible, then clicks its centre with the mouse.
     pub(crate) async fn click(&mut self, selector: &str) {
         self.wait_until(
             &format!("{selector} can be clicked"),
@@ -179,7 +184,7 @@ impl Browser {
         }
     }
 
-    /// Into what has the focus.
+    /// Types text into the focused element.
     pub(crate) async fn type_text(&mut self, text: &str) {
         self.call("Input.insertText", json!({ "text": text })).await;
     }
@@ -204,7 +209,7 @@ impl Browser {
         .await;
     }
 
-    /// Size of the window, in pixels, and the colours that the user likes.
+    /// Sets the viewport size in pixels and the preferred colour scheme.
     pub(crate) async fn set_viewport(&mut self, width: u32, height: u32, scheme: &str) {
         let size = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600 });
         self.call("Emulation.setDeviceMetricsOverride", size).await;
@@ -212,7 +217,7 @@ impl Browser {
         self.call("Emulation.setEmulatedMedia", features).await;
     }
 
-    /// For people who look.
+    /// Saves a PNG screenshot for manual inspection.
     pub(crate) async fn screenshot(&mut self, path: &Path) {
         let capture = self.call("Page.captureScreenshot", json!({ "format": "png" })).await;
         std::fs::write(path, BASE64.decode(capture["data"].as_str().unwrap()).unwrap()).unwrap();

@@ -1,4 +1,4 @@
-//! What `deploy/package` makes is installed, upgraded and run by the programs it is for.
+//! Installs, upgrades and runs the Debian package and the container image that `deploy/package` builds.
 
 use std::{
     fs,
@@ -14,7 +14,7 @@ use flotilla_chaos_tests::{client::get, network, peers, poll::eventually};
 use super::{assert_succeeds, deploy_path};
 use crate::PROGRAM;
 
-/// An app that needs no target, below port 1024.
+/// An app that listens on a privileged port and needs no target.
 const WEB: &str = r#"
 [[app]]
 name = "web"
@@ -32,7 +32,7 @@ fn build_package(kind: &str, into: &Path, version: &str) {
     );
 }
 
-/// Boots a copy of this machine, which is gone afterwards, with a network of its own, and runs a script there as root.
+/// Boots a throwaway copy of this machine with a private network, and runs a script in it as root.
 const BOOT: &str = r#"
 mkdir "$1/root"
 mount --bind / "$1/root"
@@ -68,7 +68,7 @@ fn the_debian_package_installs_starts_upgrades_with_its_ports_open_and_purges() 
     assert!(is_done, "{}\n{errors}\n{script_output}", booted.status);
 }
 
-/// Removes the container when the test ends, whatever becomes of it.
+/// Removes the container when the test ends, whether it passes or fails.
 struct Container(Vec<String>);
 
 impl Container {
@@ -81,7 +81,7 @@ impl Container {
 
 impl Drop for Container {
     fn drop(&mut self) {
-        // It is gone already if all went well.
+        // Ignore errors: the container may not exist.
         let _result = self.podman(&["rm", "--force", "--time", "0", "--volumes", "node"]).output();
     }
 }
@@ -99,7 +99,7 @@ async fn the_container_image_runs_a_node_that_serves_below_port_1024() {
         path_flag("runroot"),
         "--storage-driver=vfs".to_owned(),
         "--runtime=runc".to_owned(),
-        // There may be neither systemd nor a journal.
+        // The host may have neither systemd nor a journal.
         "--cgroup-manager=cgroupfs".to_owned(),
         "--events-backend=file".to_owned(),
     ]);
@@ -109,14 +109,14 @@ async fn the_container_image_runs_a_node_that_serves_below_port_1024() {
             .env("ENGINE", format!("podman {}", container.0.join(" ")))
             .stdin(Stdio::null()),
     );
-    // Where limits cannot be raised they have to be asked for.
+    // Set the ulimits explicitly, because the host may not allow raising them to podman's defaults.
     let limits = ["--ulimit=nofile=1000:1000", "--ulimit=nproc=1000:1000"];
     let settings = ["--env=FLOTILLA_NODE_NAME=n1", "--env=FLOTILLA_CLUSTER_LISTEN=127.0.0.1:7400"];
     let run = ["run", "--detach", "--name=node", "--network=host", "--cap-add=NET_BIND_SERVICE"];
     let node = [&run[..], &limits, &settings, &["flotilla", "node", "run"]].concat();
     assert_succeeds(&mut container.podman(&node));
     let at = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    eventually("the node lives", Duration::from_secs(10), async || get(at(7401), "/livez").await).await;
+    eventually("the node is live", Duration::from_secs(10), async || get(at(7401), "/livez").await).await;
 
     let web = dir.path().join("web.toml");
     fs::write(&web, WEB).unwrap();

@@ -1,4 +1,4 @@
-//! What the README, `docs/` and `deploy/` tell people to write and to type works.
+//! Tests the commands, specs, settings and links in the README, `docs/` and `deploy/`.
 
 use std::{
     fs,
@@ -44,7 +44,7 @@ fn pages() -> Vec<DocPage> {
 }
 
 impl DocPage {
-    /// What stands between fences, and what is indented by four spaces after an empty line.
+    /// Returns the code blocks: fenced ones, and those indented by four spaces after a blank line.
     fn blocks(&self) -> Vec<CodeBlock> {
         let mut blocks: Vec<CodeBlock> = Vec::new();
         let (mut is_fenced, mut is_indented, mut after_empty) = (false, false, true);
@@ -78,7 +78,7 @@ impl DocPage {
 
 #[test]
 fn every_command_in_the_docs_is_run_by_a_transcript() {
-    // The tests `filters::docs` and `https::docs` run these, with a compiler and a certificate authority.
+    // The tests in `filters::docs` and `https::docs` run these commands, which need a compiler or an ACME server.
     let elsewhere = [
         "flotilla proxy -f greet.toml",
         "curl http://localhost:8080/hello",
@@ -93,7 +93,7 @@ fn every_command_in_the_docs_is_run_by_a_transcript() {
                     || command.starts_with("curl ")
                     || command.contains("| flotilla ")
                     || command.contains(" flotilla --");
-                // A synopsis is no example.
+                // A usage synopsis is not an example.
                 if !is_ours || command.contains("[OPTIONS]") {
                     continue;
                 }
@@ -108,7 +108,7 @@ fn every_command_in_the_docs_is_run_by_a_transcript() {
     assert!(commands >= 300, "only {commands} commands were found");
 }
 
-/// Writes each spec of the pages to a file that is named after its page. A fragment becomes part of a minimal app.
+/// Writes each spec in the docs to a file that is named after its page. A fragment is wrapped in a minimal app.
 fn write_specs(directory: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for page in pages() {
@@ -138,7 +138,7 @@ fn write_specs(directory: &Path) -> Vec<PathBuf> {
 #[test]
 fn every_spec_and_setting_in_the_docs_is_valid() {
     let directory = tempfile::tempdir().unwrap();
-    // A spec may name a filter beside it: this is the smallest module there is.
+    // A spec may refer to a filter in its directory. This is the smallest valid WebAssembly module.
     fs::write(directory.path().join("greet.wasm"), b"\0asm\x01\0\0\0").unwrap();
     for file in write_specs(directory.path()) {
         assert_succeeds(Command::new(PROGRAM).args(["app", "validate", "-f"]).arg(&file));
@@ -159,7 +159,7 @@ fn the_json_schema_accepts_the_specs_in_the_docs_and_rejects_invalid_ones() {
     );
 }
 
-/// The transcript compares these texts with what the commands print.
+/// The transcript test, in turn, compares the same texts with the real output of the commands.
 #[test]
 fn the_tutorial_shows_the_output_that_its_transcript_expects() {
     let page = fs::read_to_string(root().join("docs/tutorial.md")).unwrap();
@@ -173,7 +173,7 @@ pub(super) fn has_heading(page: &Path, wanted: &str) -> bool {
     fs::read_to_string(page).unwrap().lines().any(|line| line.starts_with('#') && anchor(line) == wanted)
 }
 
-/// As a heading becomes part of an address where Markdown is shown.
+/// Converts a Markdown heading to the URL fragment that renderers generate for it.
 fn anchor(heading: &str) -> String {
     let heading = heading.trim_start_matches('#').trim().to_lowercase();
     let kept = heading.chars().filter(|letter| letter.is_alphanumeric() || " -_".contains(*letter));
@@ -217,7 +217,7 @@ fn the_readme_and_the_index_link_to_every_page() {
     }
 }
 
-/// Each field says which ones there are when it meets one that is not.
+/// The settings are discovered from the parser's "unknown field" error, which lists the valid fields.
 #[test]
 fn the_page_of_node_settings_has_every_setting() {
     let page = fs::read_to_string(root().join("docs/node.md")).unwrap();

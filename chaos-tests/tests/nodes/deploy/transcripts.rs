@@ -1,15 +1,15 @@
-//! Types the commands of the pages into a shell, in a network of its own that has the machines which they name.
+//! Runs the commands from the docs in a shell, in a network namespace that has the hosts they refer to.
 //!
-//! A transcript in `testdata/pages` has the commands word for word, and between them whatever they need:
+//! A transcript in `testdata/pages` lists the commands verbatim, with any setup that they need in between:
 //!
-//! | line | means |
+//! | line | meaning |
 //! |---|---|
-//! | `$ COMMAND` | runs, and must succeed |
-//! | `? COMMAND` | runs again and again until it succeeds |
-//! | `& COMMAND` | goes on until a line `^C` |
-//! | `  TEXT` | the command above prints this |
-//! | `  [exit N]` | the command above ends with this code |
-//! | `  [type TEXT]` | the command above has a terminal, on which this is typed |
+//! | `$ COMMAND` | runs once and must succeed |
+//! | `? COMMAND` | is retried until it succeeds |
+//! | `& COMMAND` | runs in the background until a `^C` line |
+//! | `  TEXT` | the previous command must print this text |
+//! | `  [exit N]` | the previous command must exit with this code |
+//! | `  [type TEXT]` | the previous command runs in a terminal, with this text as input |
 
 use std::{
     fs,
@@ -32,7 +32,7 @@ use tokio::{
 
 use crate::PROGRAM;
 
-/// Makes a test of each transcript.
+/// Defines one test per transcript.
 macro_rules! transcripts {
     ($($name:ident),*) => {
         const ALL: &[&str] = &[$(stringify!($name)),*];
@@ -45,7 +45,7 @@ macro_rules! transcripts {
 
 transcripts!(tutorial, one_machine, apps, nodes, people, balancers, compose);
 
-/// A command, and what it is expected to do.
+/// A command with its expected output and exit code.
 #[derive(Default)]
 struct Step {
     prompt: String,
@@ -55,7 +55,7 @@ struct Step {
     terminal_input: Option<String>,
 }
 
-/// A command that was started.
+/// A spawned command and the file that captures its output.
 struct Job {
     child: Child,
     output: NamedTempFile,
@@ -119,7 +119,7 @@ async fn follow(transcript: &str) {
                 jobs.push(job);
             }
             "^C" => jobs.pop().unwrap().interrupt().await,
-            other => panic!("a line begins with `{other}`"),
+            other => panic!("unknown line prefix `{other}`"),
         }
     }
 }
@@ -128,7 +128,7 @@ impl Step {
     fn start(&self, home: &Path) -> Job {
         let [mut input, output] = [(); 2].map(|()| NamedTempFile::new_in(home).unwrap());
         let mut shell = Command::new("env");
-        // Tests that were started in the background ignore Ctrl-C, and their children would inherit that.
+        // Tests that run as a background job ignore SIGINT, and their children would inherit that.
         shell.arg("--default-signal=INT");
         match &self.terminal_input {
             Some(typed) => {
@@ -175,11 +175,11 @@ impl Job {
         String::from_utf8_lossy(&fs::read(self.output.path()).unwrap()).into_owned()
     }
 
-    /// Does what Ctrl-C does. The command must not have failed before.
+    /// Sends SIGINT to the process group, like Ctrl-C. The command must not have failed before.
     async fn interrupt(mut self) {
         let group = Pid::from_raw(self.child.id().unwrap().cast_signed());
         killpg(group, Signal::SIGINT).unwrap();
-        let status = timeout(2 * SOON, self.child.wait()).await.expect("Ctrl-C ends it").unwrap();
+        let status = timeout(2 * SOON, self.child.wait()).await.expect("SIGINT stops the command").unwrap();
         assert!(matches!(status.code(), None | Some(0 | 130)), "{status}\n{}", self.read_output());
     }
 }

@@ -1,4 +1,4 @@
-//! The filter that `docs/filters.md` tells people to write works.
+//! Builds and runs the example filter from `docs/filters.md`.
 
 use std::{fs, net::TcpListener, path::Path, process::Command};
 
@@ -6,12 +6,12 @@ use flotilla_chaos_tests::{client::get, filters, poll::eventually, process::SOON
 
 use crate::PROGRAM;
 
-/// The block between fences that begins with this line.
+/// Returns the first fenced code block in `language` that starts with `prefix`.
 fn code_block<'a>(page: &'a str, language: &str, prefix: &str) -> &'a str {
     let opening = format!("```{language}\n");
     let blocks = page.split(&opening).skip(1).filter_map(|rest| rest.split("```").next());
     let mut found = blocks.filter(|block| block.starts_with(prefix));
-    found.next().unwrap_or_else(|| panic!("no {language} with `{prefix}`"))
+    found.next().unwrap_or_else(|| panic!("no {language} block starts with `{prefix}`"))
 }
 
 #[tokio::test]
@@ -20,7 +20,7 @@ async fn the_example_filter_in_the_docs_responds_to_a_request() {
     let page = fs::read_to_string(root.join("../docs/filters.md")).unwrap();
     let directory = tempfile::tempdir().unwrap();
     let at = |name: &str| directory.path().join(name);
-    // What `cargo new` and `cargo add` make, with the versions that the other filters have.
+    // The manifest that `cargo new` and `cargo add` would create, locked to the versions of the other test filters.
     let package = "[package]\nname = \"greet\"\nedition = \"2024\"\n\n[workspace]\n\n[dependencies]\nproxy-wasm = \"0.2\"\n";
     fs::write(at("Cargo.toml"), package).unwrap();
     fs::copy(root.join("filters/Cargo.lock"), at("Cargo.lock")).unwrap();
@@ -38,7 +38,7 @@ async fn the_example_filter_in_the_docs_responds_to_a_request() {
     proxy.args(["proxy", "-f"]).arg(at("greet.toml")).env("FLOTILLA_UNDER_TEST", "1");
     let mut proxy = proxy.spawn().unwrap();
     let response =
-        eventually("the filter answers", SOON, async || get(([127, 0, 0, 1], port).into(), "/hello").await);
+        eventually("the filter responds", SOON, async || get(([127, 0, 0, 1], port).into(), "/hello").await);
     let response = response.await;
     proxy.kill().and_then(|()| proxy.wait()).unwrap();
     assert_eq!(response.1, "Hello from a filter\n");

@@ -1,4 +1,4 @@
-//! A call of gRPC, from a client through a proxy to a target, with trailers in both directions.
+//! A gRPC client and server for calls through a proxy, with trailers in both directions.
 
 use std::net::SocketAddr;
 
@@ -9,7 +9,7 @@ use tokio::{net::TcpStream, task::JoinSet};
 
 use super::targets::{RequestLog, format_headers};
 
-/// A message of five bytes.
+/// A length-prefixed gRPC message with a five-byte payload.
 const MESSAGE: &[u8] = b"\0\0\0\0\x05hello";
 
 async fn read_body(mut body: RecvStream) -> Result<(usize, HeaderMap), h2::Error> {
@@ -30,14 +30,14 @@ fn trailers(headers: [(&'static str, &'static str); 2]) -> HeaderMap {
 }
 
 pub(crate) async fn serve_connection(stream: TcpStream, request_log: RequestLog) {
-    // A check only connects.
+    // A health check connects without an HTTP/2 handshake.
     let Ok(mut connection) = h2::server::handshake(stream).await else { return };
     let mut calls = JoinSet::new();
     while let Some(Ok((request, mut respond))) = connection.accept().await {
         let request_log = request_log.clone();
         calls.spawn(async move {
             let (mut head, body) = request.into_parts();
-            // It is optional in gRPC, and only Flotilla sends it with the call of a filter.
+            // `content-length` is optional in gRPC, and only Flotilla sends it with a filter's call.
             head.headers.remove("content-length");
             let Ok((size, trailing)) = read_body(body).await else { return };
             let headers = format_headers(&head.headers);
@@ -54,7 +54,7 @@ pub(crate) async fn serve_connection(stream: TcpStream, request_log: RequestLog)
     }
 }
 
-/// Calls a method and returns all that comes back.
+/// Calls a gRPC method and returns the status, headers, body size and trailers of the response as text.
 pub(crate) async fn call(address: SocketAddr, method: &str) -> String {
     let stream = TcpStream::connect(address).await.unwrap();
     let (send, connection) = h2::client::handshake(stream).await.unwrap();
@@ -67,10 +67,10 @@ pub(crate) async fn call(address: SocketAddr, method: &str) -> String {
         .unwrap();
     let (response, mut body) = send.ready().await.unwrap().send_request(request, false).unwrap();
     body.send_data(Bytes::from_static(MESSAGE), false).unwrap();
-    // A refused call may be over by now.
+    // A rejected call may already have ended.
     let _result = body.send_trailers(trailers([("x-old", "1"), ("x-new", "2")]));
     let (mut head, body) = response.await.unwrap().into_parts();
-    // Not everybody says that nothing follows.
+    // The proxies differ in whether they send `content-length: 0`.
     head.headers.remove("content-length");
     let (size, trailing) = read_body(body).await.unwrap();
     format!(

@@ -1,4 +1,4 @@
-//! A proxy with one filter, between a client and targets, and what everybody there saw.
+//! Runs a proxy with filters between a client and targets, and records a transcript of what each side receives.
 
 use std::{convert::Infallible, fmt::Write as _, fs, net::SocketAddr, path::Path, time::Duration};
 
@@ -17,7 +17,7 @@ use super::{
     targets::{self, RequestLog},
 };
 
-/// A request, as the client sends it.
+/// A request for the test client to send.
 #[derive(Clone)]
 pub(crate) struct TestRequest {
     method: &'static str,
@@ -30,7 +30,7 @@ pub(crate) fn get(path: &'static str) -> TestRequest {
     TestRequest { method: "GET", path, headers: Vec::new(), chunks: Vec::new() }
 }
 
-/// The body is sent in these pieces; its length is announced only if there is one.
+/// Builds a POST request whose body is sent in these chunks. It has `Content-Length` only if there is a single chunk.
 pub(crate) fn post(path: &'static str, chunks: &[&'static str]) -> TestRequest {
     TestRequest { method: "POST", chunks: chunks.to_vec(), ..get(path) }
 }
@@ -50,8 +50,8 @@ pub(crate) struct Harness {
     _targets: JoinSet<()>,
 }
 
-/// Plays a scene in Envoy, and here. What is seen must be what `testdata/filters` has; Envoy writes it with `UPDATE=1`.
-/// The filters are given by the names of their modules, with their settings.
+/// Runs a scenario against Envoy and Flotilla. Each transcript must match the file in `testdata/filters`, which
+/// `UPDATE=1` regenerates from Envoy. `filters` holds the module name and the configuration of each filter.
 pub(crate) async fn check_scenario(
     name: &str,
     filters: &[(&str, &str)],
@@ -69,26 +69,27 @@ pub(crate) async fn check_scenario(
             fs::write(&file, &transcript).unwrap();
         }
         let expected = fs::read_to_string(&file).unwrap_or_default();
-        assert!(transcript == expected, "{kind:?} did\n{transcript}\nand should have done\n{expected}");
+        assert!(transcript == expected, "transcript of {kind:?}:\n{transcript}\nexpected:\n{expected}");
     }
 }
 
-/// What `flotilla proxy` says when it does not serve with these filters. `None`: they cannot be built here.
+/// Returns the output of a `flotilla proxy` that fails to start with these filters, or `None` if they cannot be built.
 pub(crate) async fn startup_error(filters: &[(&str, &str)]) -> Option<String> {
     let env = TestEnv::new();
     let proxy = Proxy::start(ProxyKind::Flotilla, &env, filters::modules()?, filters);
-    let ended = eventually("the proxy ends", SOON, async || proxy.check_running().err().ok_or("it goes on"));
+    let ended =
+        eventually("the proxy exits", SOON, async || proxy.check_running().err().ok_or("still running"));
     Some(ended.await)
 }
 
 impl Harness {
-    /// `None`: the filters cannot be built here.
+    /// Starts the targets and the proxy. Returns `None` if the filters cannot be built on this machine.
     pub(crate) async fn start(kind: ProxyKind, filters: &[(&str, &str)]) -> Option<Harness> {
         let modules = filters::modules()?;
         let env = TestEnv::new();
         let (request_log, mut tasks) = (RequestLog::default(), JoinSet::new());
         for (name, address) in env.targets() {
-            // One is there for nobody to listen at.
+            // The target `gone` has no listener on purpose.
             if name != "gone" {
                 targets::serve(&mut tasks, name, address, request_log.clone()).await;
             }
@@ -102,7 +103,7 @@ impl Harness {
         Some(Harness { proxy, env, request_log, transcript: String::new(), _targets: tasks })
     }
 
-    /// Sends a request, and writes down what targets and the client saw.
+    /// Sends a request, and records what the targets and the client received.
     pub(crate) async fn record_request(&mut self, request: TestRequest) {
         let TestRequest { method, path, headers, chunks } = &request;
         let headers = headers.iter().map(|(name, value)| format!("{name}: {value}\n"));
@@ -114,18 +115,18 @@ impl Harness {
         self.record_exchange(&request_text, &response.unwrap_or_else(|_| "(cut off)\n".to_owned()));
     }
 
-    /// Calls a method of gRPC, and writes down what was seen.
+    /// Calls a gRPC method, and records what the target and the client received.
     pub(crate) async fn record_grpc_call(&mut self, method: &str) {
         let response = grpc::call(self.env.proxy_address(), method).await;
         self.record_exchange(&format!("call {method}\n"), &response);
     }
 
-    /// Sends a request and returns the status of its answer.
+    /// Sends a request and returns the response status.
     pub(crate) async fn status(&self, request: TestRequest) -> u16 {
         send(self.env.proxy_address(), &request).await.unwrap().status
     }
 
-    /// Sends a request until it is answered with this status. None of that is written down.
+    /// Repeats a request until the response has this status. The attempts are not recorded.
     pub(crate) async fn wait_for_status(&mut self, within: Duration, request: TestRequest, status: u16) {
         eventually(&format!("{status}"), within, async || {
             match send(self.env.proxy_address(), &request).await {
@@ -138,7 +139,7 @@ impl Harness {
         self.request_log.take();
     }
 
-    /// Sends a request until this is its answer.
+    /// Repeats a request until the response has this body.
     pub(crate) async fn wait_for_body(&mut self, within: Duration, request: TestRequest, body: &str) {
         eventually(body, within, async || match send(self.env.proxy_address(), &request).await {
             Ok(response) if response.body == body => Ok(()),
@@ -148,7 +149,7 @@ impl Harness {
         .await;
     }
 
-    /// Waits until the filter has logged this, and writes down all that it has.
+    /// Waits until the filter's log ends with `last`, and records the whole log.
     pub(crate) async fn record_log(&mut self, last: &str) {
         let log = eventually(last, SOON, async || {
             let log = self.proxy.filter_log();

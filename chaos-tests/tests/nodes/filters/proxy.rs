@@ -1,4 +1,4 @@
-//! Envoy and `flotilla proxy`, each with one filter, the same routes and the same clusters or pools.
+//! Starts Envoy or `flotilla proxy` with the same filters, routes and upstreams.
 
 use std::{
     fs::{self, File},
@@ -19,7 +19,7 @@ use crate::PROGRAM;
 
 const EXTENSIONS: &str = "type.googleapis.com/envoy.extensions";
 
-/// Clusters of Envoy, which are pools here. `default` gets what no route takes away; nobody listens for `gone`.
+/// The names of Envoy's clusters and of Flotilla's pools. `default` gets unmatched requests; `gone` has no listener.
 const TARGETS: [&str; 6] = ["default", "second", "auth", "words", "calls", "gone"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub(crate) enum ProxyKind {
     Flotilla,
 }
 
-/// Addresses and files of one scene.
+/// The addresses and the temporary directory of one test scenario.
 pub(crate) struct TestEnv {
     block: AddressBlock,
     directory: tempfile::TempDir,
@@ -39,7 +39,7 @@ impl TestEnv {
         TestEnv { block: AddressBlock::reserve(), directory: tempfile::tempdir().unwrap() }
     }
 
-    /// Where the proxy listens.
+    /// The address on which the proxy listens.
     pub(crate) fn proxy_address(&self) -> SocketAddr {
         (self.block.address(0), 8080).into()
     }
@@ -48,7 +48,7 @@ impl TestEnv {
         TARGETS.iter().enumerate().map(|(index, name)| (*name, (self.block.address(10 + index), 9000).into()))
     }
 
-    /// The text with names in place of addresses that differ from run to run.
+    /// Replaces the addresses in `text`, which differ from run to run, with fixed placeholders.
     pub(crate) fn normalize_addresses(&self, text: &str) -> String {
         let address = Regex::new(r"127\.\d+\.\d+\.(\d+)(:\d+)?").unwrap();
         let name = |found: &Captures<'_>| match &found[1] {
@@ -77,9 +77,9 @@ impl Proxy {
         Proxy { kind, child: command.spawn().unwrap(), log }
     }
 
-    /// Whether the process still runs; else what it has said.
+    /// Returns `Ok` while the process is running, and its log as the error once it has exited.
     pub(crate) fn check_running(&self) -> Result<(), String> {
-        // Signal 0 only asks, and a child that has ended is there until it is waited for.
+        // Signal 0 would succeed for a child that has exited but is not reaped yet, so check for a zombie in `/proc`.
         let state = fs::read_to_string(format!("/proc/{}/stat", self.child.id())).unwrap_or_default();
         match state.contains(") Z ") {
             true => Err(self.log()),
@@ -91,7 +91,7 @@ impl Proxy {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// What the filter has logged, as `level text`. Its lines begin with `says:`.
+    /// Returns the filter's log messages, one `level text` per line. The test filters prefix them with `says:`.
     pub(crate) fn filter_log(&self) -> String {
         let line = match self.kind {
             ProxyKind::Envoy => Regex::new(r"(?m)^\[[^\]]*\]\[\d+\]\[(\w+)\].*says: (.*)$"),
@@ -99,7 +99,7 @@ impl Proxy {
         };
         let log = self.log();
         let line = line.unwrap();
-        // Not everybody has a level above errors, or the same word for warnings.
+        // Normalize the levels: Envoy has `critical` above `error`, and writes `warning` for `warn`.
         let level = |found: &str| match found.to_lowercase().as_str() {
             "warning" => "warn".to_owned(),
             "critical" => "error".to_owned(),
@@ -116,12 +116,12 @@ impl Drop for Proxy {
         let _result = kill(Pid::from_raw(i32::try_from(self.child.id()).unwrap()), Signal::SIGKILL);
         drop(self.child.wait());
         if std::thread::panicking() {
-            eprintln!("---- {:?} said\n{}", self.kind, self.log());
+            eprintln!("---- log of {:?}\n{}", self.kind, self.log());
         }
     }
 }
 
-/// A filter's name: two of them may be the same module.
+/// Returns a unique name for a filter, because two filters may use the same module.
 fn filter_name(module: &str, index: usize) -> String {
     format!("{module}-{}", index + 1)
 }

@@ -1,4 +1,4 @@
-//! Targets that write down what they receive.
+//! Upstream servers that record the requests they receive.
 
 use std::{
     convert::Infallible,
@@ -20,11 +20,11 @@ use tokio::{
 
 use super::grpc;
 
-/// Fields of requests that every proxy adds in its own way.
+/// Name prefixes of the headers that each proxy adds in its own way.
 const PROXY_SPECIFIC_HEADERS: &[&str] =
     &["x-forwarded-", "x-envoy-", "x-request-id", "x-real-ip", "forwarded", "via", "date", "server"];
 
-/// What targets have received, request by request, in the order of their ends.
+/// The requests that the targets have received, as text, in order of completion.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RequestLog(Arc<Mutex<String>>);
 
@@ -38,19 +38,19 @@ impl RequestLog {
     }
 }
 
-/// Fields as lines, sorted, without those that tell the proxies apart.
+/// Formats headers as sorted lines, without the proxy-specific ones.
 pub(crate) fn format_headers(headers: &HeaderMap) -> String {
     let lines = headers
         .iter()
         .map(|(name, value)| format!("{name}: {}\n", String::from_utf8_lossy(value.as_bytes())));
     let mut lines: Vec<_> =
         lines.filter(|line| !PROXY_SPECIFIC_HEADERS.iter().any(|prefix| line.starts_with(prefix))).collect();
-    // The values of one field keep their order.
+    // The values of one header keep their order.
     lines.sort_by(|one, other| one.split(':').next().cmp(&other.split(':').next()));
     lines.concat()
 }
 
-/// Serves at an address until the set is dropped.
+/// Serves the target `name` at `address` until `tasks` is dropped.
 pub(crate) async fn serve(
     tasks: &mut JoinSet<()>,
     name: &'static str,
@@ -74,7 +74,7 @@ pub(crate) async fn serve(
 
 async fn serve_connection(name: &str, stream: TcpStream, request_log: RequestLog) {
     let service = service_fn(async |request| respond(name, request, &request_log).await);
-    // A client that goes away is what some of the tests are about.
+    // Ignore errors: in some tests the client disconnects on purpose.
     let _result = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
 }
 

@@ -1,4 +1,4 @@
-//! An authority with a DNS of its own, on addresses of a test fleet.
+//! A Pebble ACME server with its own DNS server, on a spare address of a test fleet.
 
 use std::{
     fs,
@@ -15,7 +15,7 @@ use flotilla_chaos_tests::{
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use tokio::net::TcpStream;
 
-/// Where the authority asks for proofs, in place of 80 and 443: tests need not be root.
+/// The ports on which the ACME server validates challenges. They replace 80 and 443, so that tests need no root.
 pub(crate) const HTTP_PORT: u16 = 5002;
 pub(crate) const TLS_PORT: u16 = 5001;
 
@@ -27,12 +27,13 @@ pub(crate) struct AcmeServer {
 }
 
 impl AcmeServer {
-    /// Starts the DNS, in which every host is the node `node`, and the authority. `None`: they are not installed.
+    /// Starts the ACME server and a DNS server that resolves every host to `node`. Returns `None` if they are not
+    /// installed.
     pub(crate) async fn start(fleet: &TestFleet, node: usize) -> Option<Self> {
         Self::resolving_to(fleet, fleet.node(node).port(0).ip()).await
     }
 
-    /// Starts them like [`Self::start`], with every host at this address.
+    /// Like [`Self::start`], but every host resolves to the address `to`.
     pub(crate) async fn resolving_to(fleet: &TestFleet, to: IpAddr) -> Option<Self> {
         peers::program("curl")?;
         let (pebble, dns) = (peers::program("pebble")?, peers::program("pebble-challtestsrv")?);
@@ -68,7 +69,7 @@ impl AcmeServer {
         self.address
     }
 
-    /// Where its files are, with the certificate of its server and the key.
+    /// The directory with the ACME server's files, including its TLS certificate and key.
     pub(crate) fn directory(&self) -> &Path {
         &self.directory
     }
@@ -81,20 +82,20 @@ impl AcmeServer {
     }
 
     async fn wait_for_port(&self, port: u16) {
-        eventually(&format!("port {port} of the authority is open"), SOON, async || {
+        eventually(&format!("port {port} of the ACME server is open"), SOON, async || {
             TcpStream::connect((self.address, port)).await.map(drop)
         })
         .await;
     }
 
-    /// Ends the authority, which forgets everything; the DNS stays.
+    /// Kills the ACME server, which loses all its state. The DNS server keeps running.
     pub(crate) fn stop_pebble(&mut self) {
         let mut pebble = self.processes.pop().unwrap();
         pebble.kill().unwrap();
         pebble.wait().unwrap();
     }
 
-    /// Starts the authority anew for one customer, who knows `key` (RFC 8555 §7.3.4).
+    /// Restarts the ACME server so that it requires external account binding with this key (RFC 8555 §7.3.4).
     pub(crate) async fn require_external_account(&mut self, key_id: &str, key: &str) {
         let file = self.directory.join("config.json");
         let mut config: serde_json::Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
@@ -105,18 +106,18 @@ impl AcmeServer {
         self.start_pebble().await;
     }
 
-    /// Starts the authority.
+    /// Starts the ACME server, and waits until it listens.
     pub(crate) async fn start_pebble(&mut self) {
         let mut command = Command::new(&self.pebble);
         command.arg("-config").arg(self.directory.join("config.json"));
         command.args(["-dnsserver", &format!("{}:8053", self.address)]);
-        // Between 0 and 15 s for each proof is its habit; a test that has fifty needs no more than this.
+        // By default Pebble sleeps up to 15 s per challenge, which is too slow for a test with dozens of them.
         command.env("PEBBLE_VA_SLEEPTIME", "3");
         self.spawn(command);
         self.wait_for_port(14000).await;
     }
 
-    /// `[acme]` for this authority. `more`: further lines.
+    /// Returns the `[acme]` section of a spec for this server, with the lines in `extra` appended.
     pub(crate) fn settings(&self, extra: &str) -> String {
         format!(
             "[acme]\ndirectory = \"https://{}:14000/dir\"\nterms_agreed = true\nca = \"secret:pebble\"\n\
@@ -125,13 +126,13 @@ impl AcmeServer {
         )
     }
 
-    /// The fleet believes the server of the authority from then on.
+    /// Makes the fleet trust the ACME server's TLS certificate, by storing its CA as the secret `pebble`.
     pub(crate) async fn install_ca(&self, fleet: &TestFleet) {
         let file = self.directory.join("ca.pem");
         fleet.cli(["secret", "put", "pebble", "-f", file.to_str().unwrap()]).await.assert_exit(0);
     }
 
-    /// The file of the root that its certificates lead to. It is another one after each start.
+    /// Downloads the root CA of the issued certificates and returns its path. The root changes with each start.
     pub(crate) fn root(&self) -> PathBuf {
         let file = self.directory.join("root.pem");
         let run = Command::new("curl")
@@ -144,7 +145,7 @@ impl AcmeServer {
         file
     }
 
-    /// A program that sets and unsets records of the DNS, for `dns_command`.
+    /// Writes a `dns_command` hook that sets and clears TXT records on the DNS server, and returns its path.
     pub(crate) fn dns_command(&self) -> PathBuf {
         use std::os::unix::fs::PermissionsExt as _;
         let file = self.directory.join("dns");
@@ -169,18 +170,18 @@ impl Drop for AcmeServer {
             let log = fs::read_to_string(self.directory.join("log")).unwrap_or_default();
             let lines: Vec<_> = log.lines().collect();
             eprintln!(
-                "---- the authority's log ends with\n{}",
+                "---- end of the ACME server's log\n{}",
                 lines[lines.len().saturating_sub(40)..].join("\n")
             );
         }
     }
 }
 
-/// A certificate for the server of the authority, and `ca.pem` to know it by.
+/// Writes a TLS certificate and key for the ACME server, and `ca.pem` to verify it with.
 fn write_server_certificate(address: Ipv4Addr, directory: &Path) {
     let mut params = CertificateParams::new(Vec::new()).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    // Else a certificate would bear the name of its issuer, and pass for one that has signed itself.
+    // Otherwise the certificate would have the same subject as its issuer, and look self-signed.
     params.distinguished_name.push(DnType::CommonName, "authority of a test");
     let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
     let key = KeyPair::generate().unwrap();

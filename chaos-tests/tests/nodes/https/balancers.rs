@@ -1,4 +1,4 @@
-//! The first certificate of an app arrives through real load balancers that send PROXY headers, with the first order.
+//! The first ACME order of an app succeeds through real load balancers that send PROXY headers.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
@@ -23,8 +23,8 @@ fn balancer_ip(fleet: &TestFleet) -> Ipv4Addr {
     fleet.spare_address(8)
 }
 
-/// Applies an app that requires PROXY headers on these ports, and checks that no validation fails on the way to HTTPS
-/// through the balancer. The first port is the service `web`.
+/// Applies an app that requires PROXY headers on these ports, and checks that it serves HTTPS through the balancer
+/// without any failed ACME validation. The first port is the service `web`.
 async fn check_first_certificate(fleet: &TestFleet, ports: &[u16]) {
     let Some(ca) = AcmeServer::resolving_to(fleet, balancer_ip(fleet).into()).await else { return };
     ca.install_ca(fleet).await;

@@ -1,4 +1,4 @@
-//! The pages about HTTPS work as they are written: their files are applied, and their commands run.
+//! Tests the HTTPS examples in the docs: their spec files are applied and their commands are run.
 
 use std::{fs, path::Path, process::Command};
 
@@ -13,7 +13,7 @@ use super::{
 };
 use crate::PROGRAM;
 
-/// The first file of the page that has `word` in it, and the commands of `flotilla` that follow it.
+/// Returns the first TOML block of a doc page that contains `needle`, and the `flotilla` commands that follow it.
 fn example(page: &str, needle: &str) -> (String, Vec<String>) {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(page);
     let page = fs::read_to_string(page).unwrap();
@@ -41,7 +41,7 @@ async fn the_first_example_in_the_docs_enables_https_on_all_nodes() {
     acme.install_ca(&fleet).await;
     let echo = origin::Http::start("in");
     let (file, commands) = example("https.md", "shop.example");
-    // The authority of the test in place of the one that everybody believes, and ports that need no root.
+    // Use the test ACME server instead of Let's Encrypt, and unprivileged ports.
     let rest = file.lines().filter(|line| !line.starts_with("[acme]") && !line.starts_with("terms_agreed"));
     let file = rest.collect::<Vec<_>>().join("\n");
     let file = file
@@ -96,7 +96,7 @@ async fn the_dashboard_served_as_an_app_requires_a_token() {
     };
     let page = fetch("/", &[]);
     assert!(page.contains("<title>") && page.ends_with("200"), "{page}");
-    // The node is reached from its own machine, whose root may do everything: he is not meant.
+    // The proxy connects from the node's own host, where root has full access. Proxied requests must not inherit that.
     let refused = fetch("/v1/apps", &[]);
     assert!(refused.ends_with("401"), "{refused}");
     let authorized = fetch("/v1/apps", &["-H", &format!("Authorization: Bearer {}", token.trim())]);

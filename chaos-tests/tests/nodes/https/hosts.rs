@@ -1,4 +1,4 @@
-//! Hosts and apps get their certificates independently of each other, and the fleet says which one each has.
+//! Hosts and apps get their certificates independently of each other, and the fleet reports which certificate each uses.
 
 use std::{fs, os::unix::fs::PermissionsExt as _, time::Duration};
 
@@ -49,7 +49,8 @@ async fn a_failing_host_and_the_certificates_of_other_apps_do_not_block_a_host()
     let internal = "hosts = [\"*.example\", \"shop.example\"]\ntls = { internal = true }\ncheck = \"none\"";
     fleet.apply(&spec::app("previews", "\"https:9444\"", &[&target], internal)).await.assert_exit(0);
 
-    // The first directory is wrong. Then the program for dns-01 fails, which leaves the wildcard without a challenge type.
+    // First the ACME directory URL is wrong. Then the dns-01 hook fails, which leaves the wildcard without a usable
+    // challenge type.
     let web = app("web", "\"https:9443\"", "\"shop.example\", \"*.dead.example\"", &target);
     let settings = acme.settings("challenges = [\"dns-01\", \"http-01\"]");
     let wrong = fleet.file("wrong.toml", &(settings.replace("/dir\"", "/nothing\"") + &web));
@@ -84,15 +85,15 @@ async fn a_failing_host_and_the_certificates_of_other_apps_do_not_block_a_host()
     let other_ca = acme.settings("challenges = [\"http-01\"]").replace("/dir\"", "/dir?other\"");
     fleet.apply(&(other_ca + &web)).await.assert_exit(0);
     eventually("the other CA has issued a certificate", ISSUANCE_TIMEOUT, async || {
-        (serial(&fleet).await != before).then_some(()).ok_or("it is the same")
+        (serial(&fleet).await != before).then_some(()).ok_or("same serial number")
     })
     .await;
 
     let series = "not_after_timestamp_seconds{certificate=\"shop.example\"}";
     assert!(metrics(&fleet).await.contains(series));
     fleet.cli(["app", "delete", "web", "--yes"]).await.assert_exit(0);
-    eventually("the certificate has left the metrics", SOON * 3, async || {
-        (!metrics(&fleet).await.contains(series)).then_some(()).ok_or("it is there")
+    eventually("the certificate's series is removed", SOON * 3, async || {
+        (!metrics(&fleet).await.contains(series)).then_some(()).ok_or("still exported")
     })
     .await;
 }

@@ -1,4 +1,4 @@
-//! HTTP/3 on every node, from one line in a spec, and what its clients hear when a process dies.
+//! One spec setting enables HTTP/3 on every node, and clients get a stateless reset after a process dies.
 
 use std::{
     fs,
@@ -24,7 +24,7 @@ use tokio::{task::JoinSet, time::timeout};
 
 use crate::PROGRAM;
 
-/// A client that believes the authority in a file, and is never silent for long.
+/// Creates a QUIC client that trusts the CA in the file `root`, sends frequent keep-alives and has no idle timeout.
 pub(crate) fn client(root: &Path) -> Endpoint {
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_file_iter(root).unwrap() {
@@ -45,13 +45,12 @@ pub(crate) fn client(root: &Path) -> Endpoint {
 
 pub(crate) async fn connect(endpoint: &Endpoint, address: SocketAddr) -> Result<Connection, ConnectionError> {
     let connecting = endpoint.connect(address, "shop.internal").unwrap();
-    timeout(SOON, connecting).await.expect("an end of the handshake in time")
+    timeout(SOON, connecting).await.expect("the handshake ends in time")
 }
 
-/// The client has no timeout of its own, so only the next process can have told it.
+/// Expects a stateless reset. The client has no idle timeout, so only the restarted process can close the connection.
 async fn assert_stateless_reset(connection: Connection) {
-    let error =
-        timeout(SOON, connection.closed()).await.expect("the client hears that its connection is gone");
+    let error = timeout(SOON, connection.closed()).await.expect("the connection is reset in time");
     assert_eq!(error, ConnectionError::Reset);
 }
 

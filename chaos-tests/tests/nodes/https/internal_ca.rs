@@ -1,4 +1,4 @@
-//! The fleet's own authority: for hosts that no other one knows, and for targets that want to know who calls.
+//! The fleet's internal CA issues certificates for private hosts, and client certificates for mTLS to targets.
 
 use std::{
     fs,
@@ -17,7 +17,7 @@ use tokio::net::TcpStream;
 use super::orders::wait_for_https_on_all_nodes;
 use crate::PROGRAM;
 
-/// A server that ends with the test.
+/// A server process that is killed on drop.
 struct Server(Child);
 
 impl Drop for Server {
@@ -70,7 +70,7 @@ async fn the_proxy_presents_a_client_certificate_to_a_target() {
     let Some(_) = peers::program("openssl") else { return };
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let echo = origin::Http::start("in");
-    // The first app that needs it makes the authority.
+    // The internal CA is created for the first app that needs it.
     let first = format!(
         "[[app]]\nname = \"first\"\nlisten = [\"https:9443\"]\nhosts = [\"a.internal\"]\ntls = {{ internal = true }}\n\
          targets = [\"{}\"]\ncheck = \"none\"",
@@ -95,16 +95,16 @@ async fn the_proxy_presents_a_client_certificate_to_a_target() {
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
     fleet.apply(&spec(false)).await.assert_exit(0);
-    assert_eq!(status().await, "502", "it does not speak to everybody");
+    assert_eq!(status().await, "502", "the target requires a client certificate");
     fleet.apply(&spec(true)).await.assert_exit(0);
-    eventually("the target knows who calls", SOON, async || match status().await {
+    eventually("the target accepts the client certificate", SOON, async || match status().await {
         status if status == "200" => Ok(()),
         status => Err(status),
     })
     .await;
 }
 
-/// Starts a server that speaks to those alone who show a certificate of `root`, and returns its address.
+/// Starts a TLS server that requires a client certificate issued by `root`, and returns its address.
 async fn start_mtls_server(fleet: &TestFleet, root: &Path) -> (String, Server) {
     let mut params = CertificateParams::new(Vec::new()).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

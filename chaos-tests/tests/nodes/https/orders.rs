@@ -1,4 +1,4 @@
-//! A name in a spec is enough, whatever happens to the nodes and to the authority meanwhile.
+//! A host name in a spec is enough to get a certificate, even if nodes or the ACME server fail in the meantime.
 
 use std::{net::SocketAddr, path::Path, process::Command, time::Duration};
 
@@ -11,7 +11,7 @@ use flotilla_chaos_tests::{
 use super::acme_server::{AcmeServer, HTTP_PORT, TLS_PORT};
 use crate::PROGRAM;
 
-/// How long a certificate may take: proofs that the authority looks at late, answers that it refuses for no reason.
+/// How long issuance may take. Pebble delays validation and rejects valid nonces at random.
 pub(crate) const ISSUANCE_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) fn app(name: &str, listen: &str, hosts: &str, target: &str) -> String {
@@ -21,7 +21,7 @@ pub(crate) fn app(name: &str, listen: &str, hosts: &str, target: &str) -> String
     )
 }
 
-/// Whether `curl` gets an answer for `host` on each node, with a certificate that leads to `root`.
+/// Waits until `curl` gets a response for `host` from every node, with a certificate that chains to `root`.
 pub(crate) async fn wait_for_https_on_all_nodes(
     fleet: &TestFleet,
     port: u16,
@@ -34,7 +34,7 @@ pub(crate) async fn wait_for_https_on_all_nodes(
     }
 }
 
-/// The same at one address.
+/// Waits until `curl` gets a response for `host` from `address`, with a certificate that chains to `root`.
 pub(crate) async fn wait_for_https(address: SocketAddr, host: &str, root: &Path, within: Duration) {
     let port = address.port();
     eventually(&format!("{address} serves {host}"), within, async || {
@@ -70,18 +70,18 @@ async fn one_apply_enables_https_on_all_nodes() {
         .assert_contains("ordered")
         .assert_contains("web");
 
-    // A second app has the port where the authority asks, and sends everybody else to https.
+    // A second app listens on the http-01 port, and redirects all other requests to HTTPS.
     let listen =
         format!("{{ port = {HTTP_PORT}, protocol = \"http\", redirect_https = true }}, \"https:9444\"");
     fleet.apply(&app("two", &listen, "\"two.example\"", &target)).await.assert_exit(0);
     wait_for_https_on_all_nodes(&fleet, 9444, "two.example", &root, SOON).await;
-    // A name more needs a certificate; meanwhile the app serves as before.
+    // An additional host needs a new certificate; meanwhile the app keeps serving.
     let hosts = "\"two.example\", \"three.example\"";
     fleet.apply(&app("two", &listen, hosts, &target)).await.assert_exit(0);
     wait_for_https_on_all_nodes(&fleet, 9444, "three.example", &root, SOON).await;
     let before = serial(&fleet).await;
     fleet.cli(["cert", "renew", "shop.example"]).await.assert_exit(0);
-    eventually("another certificate comes", ISSUANCE_TIMEOUT, async || match serial(&fleet).await {
+    eventually("the certificate is renewed", ISSUANCE_TIMEOUT, async || match serial(&fleet).await {
         serial if serial == before => Err(serial),
         _ => Ok(()),
     })
@@ -96,7 +96,7 @@ pub(crate) async fn serial(fleet: &TestFleet) -> String {
 #[tokio::test]
 async fn certificates_are_issued_with_tls_alpn_01_and_dns_01() {
     let mut fleet = TestFleet::empty(PROGRAM);
-    // The program is written once the addresses are known.
+    // The hook is written later, once the addresses are known.
     let command = fleet.directory().join("authority/dns");
     let more = format!("[certificates]\ndns_command = {command:?}");
     for _ in 0..3 {
@@ -130,13 +130,13 @@ async fn many_orders_complete_despite_an_acme_outage_and_a_leader_change() {
     let echo = origin::Http::start("in");
     let target = echo.address().to_string();
     acme.stop_pebble();
-    // `HOSTS=500` needs some minutes.
+    // `HOSTS=500` takes several minutes.
     let count: usize = std::env::var("HOSTS").map_or(30, |count| count.parse().unwrap());
     let hosts: Vec<String> = (0..count).map(|number| format!("\"h{number}.example\"")).collect();
     let spec = acme.settings("") + &app("web", "\"https:9443\"", &hosts.join(", "), &target);
     let file = fleet.file("many.toml", &spec);
     fleet.cli(["app", "apply", "--no-wait", "-f", &file]).await.assert_exit(0);
-    eventually("it is said what is waited for", SOON, async || {
+    eventually("the rollout status explains the wait", SOON, async || {
         let output = fleet.cli(["rollout", "status", "web"]).await;
         let text = output.stdout.clone() + &output.stderr;
         if text.contains("waits for a certificate for h") && text.contains("refused") {
@@ -147,7 +147,7 @@ async fn many_orders_complete_despite_an_acme_outage_and_a_leader_change() {
     })
     .await;
     acme.start_pebble().await;
-    eventually("orders are open", ISSUANCE_TIMEOUT, async || {
+    eventually("the first certificates are issued", ISSUANCE_TIMEOUT, async || {
         let listed = fleet.cli(["cert", "list"]).await.stdout;
         let issued = listed.lines().filter(|line| line.contains("Pebble")).count();
         if issued >= 3 { Ok(()) } else { Err(listed) }
@@ -165,7 +165,7 @@ async fn many_orders_complete_despite_an_acme_outage_and_a_leader_change() {
     for host in ["h0.example".to_owned(), format!("h{}.example", count - 1)] {
         wait_for_https_on_all_nodes(&fleet, 9443, &host, &root, timeout).await;
     }
-    // One that comes back has all certificates before it serves.
+    // A restarted node has all certificates before it serves.
     fleet.node_mut(leader).start().await;
     wait_for_https_on_all_nodes(&fleet, 9443, "h17.example", &root, timeout).await;
 }

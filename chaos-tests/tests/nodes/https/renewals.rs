@@ -1,4 +1,4 @@
-//! An authority says when it would like to renew its certificates (RFC 9773), for example because it has to revoke them.
+//! ACME Renewal Information (ARI, RFC 9773): the CA suggests when to renew, for example before it revokes a certificate.
 
 use std::{
     process::Command,
@@ -27,10 +27,10 @@ use crate::PROGRAM;
 
 const PORT: u16 = 14_001;
 
-/// The part that Debian's `pebble` does not have: a directory that names the resource, and the resource. The window of the
-/// first certificate has passed, and that of all others is far away.
+/// Adds ARI, which Debian's `pebble` lacks: serves a directory with `renewalInfo`, and that resource. The renewal
+/// window of the first certificate is in the past, and that of all others is far in the future.
 struct AriServer {
-    /// The certificates that were asked about, as the standard names them.
+    /// The ARI identifiers of the certificates that were queried (RFC 9773 §4.1).
     queried: Arc<Mutex<Vec<String>>>,
     _tasks: JoinSet<()>,
 }
@@ -61,7 +61,7 @@ impl AriServer {
         tasks.spawn(async move {
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
-                // Whoever breaks off asks again.
+                // Ignore errors: a client that disconnects will retry.
                 let _result = respond(&tls, stream, &directory, &known).await;
             }
         });
@@ -114,16 +114,16 @@ async fn a_certificate_is_renewed_immediately_when_its_ari_window_has_passed() {
     let echo = origin::Http::start("in");
     let web = app("web", "\"https:9443\"", "\"shop.example\"", &echo.address().to_string());
     fleet.apply(&(settings + &web)).await.assert_exit(0);
-    let next = eventually("the next certificate has come", ISSUANCE_TIMEOUT, async || {
+    let next = eventually("the renewed certificate is issued", ISSUANCE_TIMEOUT, async || {
         match &ari.queried.lock().unwrap()[..] {
             [_, next] => Ok(next.clone()),
             queried => Err(format!("{queried:?}")),
         }
     })
     .await;
-    // The second part names the serial number (RFC 9773 §4.1).
+    // The second part of the identifier is the serial number (RFC 9773 §4.1).
     let number = URL_SAFE_NO_PAD.decode(next.split_once('.').unwrap().1).unwrap();
     let number: String = number.iter().map(|byte| format!("{byte:02x}")).collect();
     let normalize = |number: &str| number.replace(':', "").trim_start_matches('0').to_lowercase();
-    assert_eq!(normalize(&serial(&fleet).await), normalize(&number), "it is the one that serves");
+    assert_eq!(normalize(&serial(&fleet).await), normalize(&number), "the renewed certificate is in use");
 }

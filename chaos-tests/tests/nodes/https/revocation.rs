@@ -1,4 +1,4 @@
-//! New client CAs and CRLs also end the connections of a process that is draining.
+//! Changes to client CAs and CRLs also close the affected connections of a process that is draining.
 
 use std::{net::SocketAddr, path::Path, sync::Arc};
 
@@ -137,7 +137,7 @@ async fn processes_that_drain_after_an_upgrade_or_stop_close_sessions_of_revoked
     assert_closed(&mut ann).await;
     assert_open(&mut guest).await;
 
-    // The first process outlives the second, and follows the third.
+    // The first process outlives the second, and receives updates from the third.
     retry_command(&fleet, &upgrade).await;
     retry_command(&fleet, &["app", "apply", "--no-wait", "-f", &fleet.file("db.toml", &app("staff"))]).await;
     assert_closed(&mut guest).await;
@@ -145,7 +145,7 @@ async fn processes_that_drain_after_an_upgrade_or_stop_close_sessions_of_revoked
     let mut bob = session(&staff, 2).await;
     fleet.node(0).signal(Signal::SIGTERM);
     eventually("the port is closed", SOON, async || {
-        TcpStream::connect(address).await.err().ok_or("it is open")
+        TcpStream::connect(address).await.err().ok_or("still open")
     })
     .await;
     put_secret(&fleet, "crl", &staff.crl(&[1, 2])).await;

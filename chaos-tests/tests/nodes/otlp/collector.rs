@@ -1,4 +1,4 @@
-//! A receiver of OTLP that keeps what it gets.
+//! An OTLP collector that stores everything it receives.
 
 use std::{
     fs,
@@ -35,18 +35,18 @@ use tokio::{net::TcpListener, task::JoinSet};
 use tokio_rustls::TlsAcceptor;
 use tonic::{Request, Response, Status, transport::server::TcpIncoming};
 
-/// How messages come.
+/// The OTLP transport that the collector accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Transport {
     Grpc,
-    /// HTTP/1.1 in TLS.
+    /// HTTP/1.1 over TLS.
     Https,
 }
 
 #[derive(Default)]
 struct Telemetry {
     spans: Vec<Span>,
-    /// The latest report.
+    /// All metrics exports, oldest first.
     metrics: Vec<ExportMetricsServiceRequest>,
     authorization: Option<String>,
 }
@@ -57,7 +57,7 @@ struct TelemetryStore(Arc<Mutex<Telemetry>>);
 pub(crate) struct Collector {
     address: SocketAddr,
     store: TelemetryStore,
-    /// With the certificate of whoever signed that of the receiver.
+    /// Holds `ca.pem`, which verifies the collector's TLS certificate.
     directory: tempfile::TempDir,
     _tasks: JoinSet<()>,
 }
@@ -148,7 +148,7 @@ impl Collector {
         self.store.0.lock().unwrap().authorization.clone()
     }
 
-    /// The sum of all series of a counter in the last report that had it.
+    /// Returns the sum of all series of a counter, from the latest export that contains it.
     pub(crate) fn metric(&self, name: &str) -> Option<i64> {
         let telemetry = self.store.0.lock().unwrap();
         let metrics = telemetry.metrics.iter().rev().flat_map(|request| &request.resource_metrics);
@@ -156,7 +156,7 @@ impl Collector {
             .flat_map(|resource| &resource.scope_metrics)
             .flat_map(|scope| &scope.metrics)
             .filter(|metric| metric.name == name);
-        let Some(Data::Sum(sum)) = &named.next()?.data else { panic!("{name} is no counter") };
+        let Some(Data::Sum(sum)) = &named.next()?.data else { panic!("{name} is not a counter") };
         let value = |value: &Option<Value>| match value {
             Some(Value::AsInt(number)) => *number,
             other => panic!("{name}: {other:?}"),
@@ -190,6 +190,6 @@ async fn receive(
         "/otlp/v1/metrics" => store.add_metrics(ExportMetricsServiceRequest::decode(body).unwrap()),
         other => panic!("{other}"),
     }
-    // An empty answer is one that refuses nothing.
+    // An empty response means that everything was accepted.
     Ok(HttpResponse::new(Full::default()))
 }

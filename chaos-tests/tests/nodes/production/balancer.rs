@@ -1,4 +1,4 @@
-//! The machine of the load balancer, with the shipped files: HAProxy for TCP, nftables for UDP.
+//! The load balancer's machine, with the shipped configuration: HAProxy for TCP, nftables for UDP.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -45,7 +45,7 @@ pub(super) struct Balancer {
 impl Balancer {
     pub(super) async fn start(site: &Site) -> Self {
         site.add_machine("lb", &format!("{PRIVATE}/16 {UDP_SOURCE}/16 {PUBLIC}/24")).await;
-        // Small socket buffers let the nodes feel slow clients, as they would with larger downloads.
+        // Small socket buffers pass backpressure from slow clients on to the nodes, as larger downloads would.
         sh(&format!(
             "ip netns exec lb sh -ec '
                  echo 1 > /proc/sys/net/ipv4/ip_forward

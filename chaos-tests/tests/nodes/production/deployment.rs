@@ -18,7 +18,7 @@ use super::{
     traffic::{Killed, Traffic},
 };
 
-/// How long the fleet may take to converge. Elections, health checks and bakes run at their shipped pace.
+/// How long the fleet may take to converge. Elections, health checks and bakes use their shipped intervals.
 const CONVERGE_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(super) struct Deployment {
@@ -33,12 +33,12 @@ pub(super) struct Deployment {
     /// Where the apps served at the oracle's last check.
     pub(super) placement: Placement,
     pub(super) logs: oracle::Logs,
-    /// Chooses the nodes in the long form.
+    /// Chooses the nodes in the long form (`MINUTES` is set).
     random: Option<Random>,
     pub(super) site: Site,
 }
 
-/// The state that the steps have asked for. It never comes from the fleet, except for certificates that the fleet issues.
+/// The state that the steps expect. It is never read from the fleet, except for certificates that the fleet issues.
 pub(super) struct ExpectedState {
     /// The version of the targets, for the apps that change.
     pub(super) versions: BTreeMap<&'static str, u16>,
@@ -53,14 +53,14 @@ pub(super) struct ExpectedState {
     pub(super) has_quorum: bool,
 }
 
-/// Which node a step takes in the fixed order.
+/// The role of the node that a step acts on when the steps run in fixed order.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
     Leader,
     Follower,
 }
 
-/// The apps whose certificates the fleet orders or signs, with the names of these.
+/// The apps whose certificates the fleet orders or issues, each with the name of its certificate.
 pub(super) const ISSUED_CERTIFICATES: [(&str, &str); 3] =
     [("www", "www.example.com"), ("admin", "admin.internal"), ("orders", "orders.internal")];
 
@@ -119,14 +119,14 @@ impl Deployment {
         Self { traffic, nodes, balancer, targets, pki, credentials, expected, placement, logs, random, site }
     }
 
-    /// The index of one of the three permanent nodes: by its role in the fixed order, at random in the long form.
+    /// Returns the index of one of the three permanent nodes: by `role` in fixed order, or at random in the long form.
     pub(super) async fn choose(&self, role: Role) -> usize {
         if let Some(random) = &self.random {
             return random.pick(&[0, 1, 2]);
         }
         let status = flotilla("cluster status -o json").await.json();
         let has_role = |node: &Machine| (status["leader"] == node.name) == (role == Role::Leader);
-        self.nodes[..3].iter().position(has_role).expect("one of the three nodes leads")
+        self.nodes[..3].iter().position(has_role).expect("one of the three nodes is the leader")
     }
 
     /// Starts a node that has served before. It must serve all its apps from the moment when `/readyz` is 200.
@@ -174,7 +174,7 @@ pub(super) async fn create_teams() {
         .await;
 }
 
-/// Runs a command of the operator that must succeed.
+/// Runs a `flotilla` command as the operator. It must succeed.
 pub(super) async fn flotilla(arguments: &str) -> Output {
     try_flotilla(arguments).await.assert_exit(0)
 }
@@ -189,7 +189,7 @@ pub(super) async fn try_flotilla(arguments: &str) -> Output {
     .await
 }
 
-/// Polls a condition. Most attempts start processes, so a fast pace would slow down what they wait for.
+/// Polls a condition. Most attempts spawn processes, so polling faster would slow down the fleet.
 pub(super) async fn wait_until<T, E: Display>(
     what: &str,
     mut attempt: impl AsyncFnMut() -> Result<T, E>,

@@ -47,7 +47,8 @@ impl Machine {
         let log = site.log(&name);
         let mut machine = Self { name, address, state: State::NotAMember, release, log, process: None };
         let (name, root, disk) = (&machine.name, machine.root(), machine.disk());
-        // A port that a drained node gives up stays open until no half-open connection can be left: 4 s instead of 64 s.
+        // A drained node keeps a port open until all half-open connections have expired. One SYN-ACK retry makes that 4
+        // s instead of 64 s.
         sh(&format!(
             "install -D -m 644 {WORK}/nodes/{name}.toml {root}/etc/node.toml
              mkdir {disk}
@@ -56,7 +57,7 @@ impl Machine {
         ))
         .await;
         if release == "0.2" {
-            // It does not know `[admin] certificate`.
+            // Version 0.2 does not support `[admin] certificate`.
             sh(&format!("sed -i '/^certificate = /d' {root}/etc/node.toml")).await;
         }
         machine.install(release).await;
@@ -147,7 +148,7 @@ impl Machine {
         }
     }
 
-    /// The binaries of the processes that run the node. The process that stays after an upgrade is not among them.
+    /// The binaries of the processes that run the node, excluding the supervisor process that remains after an upgrade.
     pub(super) async fn running_binaries(&self) -> Vec<PathBuf> {
         let runs_node = |pid: &Pid| {
             let arguments = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();

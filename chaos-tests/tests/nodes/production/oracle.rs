@@ -1,4 +1,4 @@
-//! The one judge of all steps.
+//! The test oracle, which validates the fleet after every step.
 //!
 //! It first waits until everything that reports on the fleet agrees with the expected state (`views`). From then on
 //! nothing is retried: every app must serve on every live node at once (`probes`). After a step it also accounts for the
@@ -31,7 +31,7 @@ pub(super) struct Verdict {
     pub(super) problems: Vec<String>,
 }
 
-/// Checks the fleet's state. Steps also call this in their middle, while a node is down or a canary waits.
+/// Checks the fleet's state. Steps also call this midway, while a node is down or a canary is pending.
 pub(super) async fn check(deployment: &mut Deployment) {
     deployment.nodes.iter_mut().for_each(Machine::assert_alive);
     let Deployment { nodes, balancer, expected, traffic, .. } = deployment;

@@ -77,7 +77,7 @@ impl Pki {
         pki
     }
 
-    /// Writes a version of `secrets/staff-crl.pem`, which revokes another client than that of the traffic.
+    /// Writes a version of `secrets/staff-crl.pem`. It revokes a client certificate that the test traffic does not use.
     pub(super) fn write_staff_crl(&self, version: u32) {
         let (number, issued) = (u64::from(version), rcgen::date_time_ymd(2020, 1, 1));
         let revoked = RevokedCertParams {

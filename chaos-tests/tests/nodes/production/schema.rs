@@ -1,4 +1,4 @@
-//! Every table of the app schema is used by the reference deployment, so that a new feature joins its test.
+//! Checks that the reference deployment uses every table of the app schema, so that its test covers each new feature.
 
 use std::{collections::BTreeSet, fs};
 
@@ -14,7 +14,7 @@ fn schema_tables() -> BTreeSet<String> {
     paths.map(without_pool_name).collect()
 }
 
-/// Pools have names of the user's choice.
+/// Replaces the user-defined name of a pool in `path` with `NAME`.
 fn without_pool_name(path: &str) -> String {
     if path.starts_with("app.pool.") { "app.pool.NAME" } else { path }.to_owned()
 }
@@ -42,7 +42,7 @@ fn every_table_of_the_app_schema_is_used() {
         }
     }
     let schema = schema_tables();
-    assert!(schema.len() >= 50, "the schema was not understood: {schema:?}");
+    assert!(schema.len() >= 50, "failed to parse the schema: {schema:?}");
     let unused: Vec<_> = schema.difference(&used).collect();
     assert!(
         unused.is_empty(),

@@ -74,7 +74,7 @@ impl Site {
 
         sh(&format!("cp -r {:?} {WORK}; cp {filter:?} {WORK}/apps; mkdir -p {WORK}/secrets", shipped()))
             .await;
-        // The binary under test is installed twice, so that an upgrade has another path to go to.
+        // The binary under test is installed twice, so that an upgrade can switch to a different path.
         let current = [("a", Path::new(PROGRAM)), ("b", Path::new(PROGRAM))];
         for (release, program) in current.into_iter().chain(site.released.as_deref().map(|old| ("0.2", old)))
         {

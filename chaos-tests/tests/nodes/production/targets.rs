@@ -1,5 +1,5 @@
-//! Everything behind and beside the fleet, at the addresses that the apps name: web servers, PostgreSQL, dnsmasq, an
-//! identity provider, an OTLP collector, and pebble as the ACME server.
+//! The upstreams and external services of the fleet, at the addresses that the apps use: web servers, PostgreSQL,
+//! dnsmasq, an identity provider, an OTLP collector, and pebble as the ACME server.
 
 mod grpc;
 mod server;
@@ -82,7 +82,7 @@ impl Targets {
         Self { mirrored, traces, _servers: servers, _origins: origins, _processes: processes }
     }
 
-    /// The root of the certificates that the ACME server issues, in PEM.
+    /// Returns the root CA certificate of the ACME server, in PEM.
     pub(super) async fn acme_root(&self) -> String {
         sh(&format!("curl -sSf --noproxy '*' --cacert {WORK}/secrets/acme-ca.pem https://acme.example.com:15000/roots/0"))
             .await

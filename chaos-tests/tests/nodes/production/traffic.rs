@@ -1,4 +1,4 @@
-//! Runs all clients through the balancer without a break, and accounts for every failure.
+//! Runs all clients continuously through the load balancer, and accounts for every failure.
 
 use std::{
     net::IpAddr,
@@ -36,7 +36,7 @@ struct Failure {
     error: String,
 }
 
-/// What was killed. These are the only excuses for a failed request.
+/// What the test has killed. Only such an outage makes a failed request acceptable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Killed {
     Node(IpAddr),
@@ -83,12 +83,12 @@ impl Traffic {
     pub(super) async fn wait_for_sessions(&self, moment: Instant) {
         eventually("every client finishes a session", Duration::from_secs(60), async || {
             let waiting = self.results.lock().unwrap().finished.iter().filter(|at| **at <= moment).count();
-            (waiting == 0).then_some(()).ok_or(format!("{waiting} have not"))
+            (waiting == 0).then_some(()).ok_or(format!("{waiting} clients are still in a session"))
         })
         .await;
     }
 
-    /// Returns the totals since the last call, and describes each failure that has no excuse.
+    /// Returns the totals since the last call, and a description of each failure that no outage explains.
     pub(super) async fn take_results(&mut self, balancer: &Balancer) -> (Totals, Vec<String>) {
         let (sent, failures) = {
             let mut results = self.results.lock().unwrap();

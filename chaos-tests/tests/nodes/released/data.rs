@@ -1,6 +1,6 @@
-//! Nodes of today on the data of then: what they say of it, and what they serve.
+//! Runs current nodes on the data directories of a released version, and checks what they report and serve.
 //!
-//! The data names the addresses of its nodes, so the test has a network of its own.
+//! The data contains the addresses of its nodes, so the test runs in its own network namespace.
 
 use std::{net::Ipv4Addr, path::Path, process::Command};
 
@@ -22,7 +22,7 @@ pub(super) fn unpack(name: &str, into: &Path) {
     assert!(unpacked.unwrap().success());
 }
 
-/// Three nodes on the data of a version, which are not started yet.
+/// Prepares three nodes on the data of a released version, without starting them.
 pub(super) fn prepare(version: &str) -> TestFleet {
     let mut fleet = TestFleet::empty(PROGRAM);
     let stored = fleet.directory().join("stored");
@@ -42,7 +42,7 @@ pub(super) fn prepare(version: &str) -> TestFleet {
     fleet
 }
 
-/// Whether everything that was said then is said now; more may be.
+/// Checks that the current JSON output contains everything in the old output. It may contain more.
 pub(super) fn check_preserved(old: &Value, current: &Value, path: &str) -> Result<(), String> {
     match (old, current) {
         (Value::Object(old), Value::Object(current)) => old.iter().try_for_each(|(key, old)| {
@@ -50,7 +50,7 @@ pub(super) fn check_preserved(old: &Value, current: &Value, path: &str) -> Resul
             if is_volatile(&path) {
                 return Ok(());
             }
-            check_preserved(old, current.get(key).ok_or_else(|| format!("{path} is gone"))?, &path)
+            check_preserved(old, current.get(key).ok_or_else(|| format!("{path} is missing"))?, &path)
         }),
         (Value::Array(old), Value::Array(current)) if old.len() <= current.len() => old
             .iter()
@@ -62,10 +62,10 @@ pub(super) fn check_preserved(old: &Value, current: &Value, path: &str) -> Resul
     }
 }
 
-/// What says how a node does, and not what was stored.
+/// Whether the JSON field at `path` describes a node's runtime state rather than stored data.
 fn is_volatile(path: &str) -> bool {
     let volatile = [".applied", ".storeBytes", ".connections", ".cpuPercent", ".role", "AgeMs"];
-    // The index of the whole answer, not those of the events in it; the version of a binary, not that of an app.
+    // The index of the whole response, not those of its events; the version of a binary, not that of an app.
     volatile.iter().any(|key| path.ends_with(key))
         || path.ends_with("list.index")
         || path.ends_with("events.index")
@@ -94,7 +94,7 @@ async fn the_data_of_version_0_1_is_loaded_completely() {
         ("events", "events"),
     ] {
         let old: Value = serde_json::from_str(&read_fixture(&format!("0.1/{fixture}.json"))).unwrap();
-        eventually(&format!("`{command}` says what it said"), SOON, async || {
+        eventually(&format!("the output of `{command}` matches version 0.1"), SOON, async || {
             let current = fleet.cli(command.split(' ').chain(["-o", "json"])).await.assert_exit(0).json();
             check_preserved(&old, &current, command)
         })
@@ -102,7 +102,7 @@ async fn the_data_of_version_0_1_is_loaded_completely() {
     }
     for number in 1..=3 {
         let port = |port| (Ipv4Addr::new(127, 0, 0, number), port).into();
-        eventually(&format!("n{number} serves what it served"), SOON, async || {
+        eventually(&format!("n{number} serves the stored apps"), SOON, async || {
             let tea = get(port(8080), "/tea").await?;
             let shop = get_with_host(port(8081), "shop.example", "/v1/").await?;
             let mail = get(port(2525), "/").await?;
@@ -113,7 +113,7 @@ async fn the_data_of_version_0_1_is_loaded_completely() {
         })
         .await;
     }
-    // The same files again change nothing: specs have the digests that they had.
+    // Applying the same files again changes nothing: the digests of the specs are unchanged.
     for spec in ["web.toml", "mail.yaml", "auto.json"] {
         let path = fixture_path(&format!("0.1/{spec}"));
         fleet

@@ -1,7 +1,7 @@
-//! The log of a released version: what it wrote is read, written and applied as that version did it.
+//! The Raft log of a released version must be decoded, encoded and applied exactly as that version did.
 //!
-//! Members of two versions apply the same entries, so each has to come to the same fleet. If one does not, an entry has
-//! got another effect: that needs a new command, or a new field (see `level.rs`).
+//! Members of different versions apply the same entries, so they must reach the same fleet state. If they do not, the
+//! effect of an entry has changed, which requires a new command or a new field (see `schema_version.rs`).
 
 use std::{collections::BTreeSet, fs};
 
@@ -10,55 +10,55 @@ use regex::Regex;
 
 use super::{from_hex, public_interface, read_fixture};
 
-/// Later fields of messages that version 0.1 has, with the reason why its members never miss them. They ignore a field
-/// that they do not know, and would go on with another fleet than the rest.
+/// Fields added to messages that version 0.1 has, each with the reason why it is safe for 0.1 members. They ignore
+/// unknown fields, so their fleet state could otherwise diverge from that of the other members.
 const ADDED_FIELDS: [(&str, &str); 42] = [
-    ("App 120", "comes from a `Change` that is refused until then"),
-    ("Change 40", "refused until all members know it (`level.rs`)"),
-    ("Change 41", "refused until all members know it"),
-    ("Change 42", "refused until all members know it"),
-    ("Change 43", "refused until all members know it"),
-    ("Change 44", "refused until all members know it"),
-    ("Change 45", "refused until all members know it"),
-    ("Change 46", "refused until all members know it"),
-    ("Change 47", "refused until all members know it"),
-    ("Change 60", "refused until all members know it"),
-    ("Change 61", "refused until all members know it"),
-    ("Change 90", "refused until all members know it"),
-    ("Change 130", "refused until all members know it"),
-    ("Change 120", "refused until all members know it"),
-    ("Change 121", "refused until all members know it"),
-    ("Change 180", "refused until all members know it"),
-    ("Change 200", "refused until all members know it"),
-    ("Cluster 60", "names clusters that are gone, for nodes that knew them"),
-    ("Cluster 70", "0 until all members know it, as in `TakeControl`"),
-    ("Fleet 40", "comes from a `Change` that is refused until then"),
-    ("Fleet 41", "comes from a `Change` that is refused until then"),
-    ("Fleet 42", "empty until all members know it"),
-    ("Fleet 46", "comes from a `Change` that is refused until then"),
-    ("Fleet 61", "comes from a `Change` that is refused until then"),
-    ("Fleet 62", "comes from a `Change` that is refused until then"),
-    ("Fleet 130", "comes from a `Change` that is refused until then"),
-    ("Fleet 131", "comes from a `Change` that is refused until then"),
-    ("Fleet 132", "comes from a `Change` that is refused until then"),
-    ("Fleet 133", "comes from a `Change` that is refused until then"),
-    ("Fleet 180", "comes from a `Change` that is refused until then"),
-    ("Fleet 70", "is each member's own until all know it"),
-    ("HistoryEntry 60", "comes from a `Change` that is refused until then"),
-    ("Kind 50", "answers a `Change` that is refused until then"),
-    ("Kind 51", "answers a `Change` that is refused until then"),
-    ("Kind 52", "answers a `Change` that is refused until then"),
-    ("Kind 180", "answers a spec that is refused until then"),
-    ("Kind 181", "answers a `Change` that is refused until then"),
-    ("Member 90", "comes from a `Change` that is refused until then"),
-    ("Step 1", "belongs to the `Step` of a restore, which is refused until then"),
-    ("TakeControl 70", "0 until all members know it"),
-    ("Transition 30", "refused until all members know it"),
-    ("Transition 31", "refused until all members know it"),
+    ("App 120", "set by a `Change` that is rejected until all members support it"),
+    ("Change 40", "rejected until all members support it (`schema_version.rs`)"),
+    ("Change 41", "rejected until all members support it"),
+    ("Change 42", "rejected until all members support it"),
+    ("Change 43", "rejected until all members support it"),
+    ("Change 44", "rejected until all members support it"),
+    ("Change 45", "rejected until all members support it"),
+    ("Change 46", "rejected until all members support it"),
+    ("Change 47", "rejected until all members support it"),
+    ("Change 60", "rejected until all members support it"),
+    ("Change 61", "rejected until all members support it"),
+    ("Change 90", "rejected until all members support it"),
+    ("Change 130", "rejected until all members support it"),
+    ("Change 120", "rejected until all members support it"),
+    ("Change 121", "rejected until all members support it"),
+    ("Change 180", "rejected until all members support it"),
+    ("Change 200", "rejected until all members support it"),
+    ("Cluster 60", "lists former clusters, for nodes that knew them"),
+    ("Cluster 70", "0 until all members support it, as in `TakeControl`"),
+    ("Fleet 40", "set by a `Change` that is rejected until all members support it"),
+    ("Fleet 41", "set by a `Change` that is rejected until all members support it"),
+    ("Fleet 42", "empty until all members support it"),
+    ("Fleet 46", "set by a `Change` that is rejected until all members support it"),
+    ("Fleet 61", "set by a `Change` that is rejected until all members support it"),
+    ("Fleet 62", "set by a `Change` that is rejected until all members support it"),
+    ("Fleet 130", "set by a `Change` that is rejected until all members support it"),
+    ("Fleet 131", "set by a `Change` that is rejected until all members support it"),
+    ("Fleet 132", "set by a `Change` that is rejected until all members support it"),
+    ("Fleet 133", "set by a `Change` that is rejected until all members support it"),
+    ("Fleet 180", "set by a `Change` that is rejected until all members support it"),
+    ("Fleet 70", "local to each member until all members support it"),
+    ("HistoryEntry 60", "set by a `Change` that is rejected until all members support it"),
+    ("Kind 50", "reply to a `Change` that is rejected until all members support it"),
+    ("Kind 51", "reply to a `Change` that is rejected until all members support it"),
+    ("Kind 52", "reply to a `Change` that is rejected until all members support it"),
+    ("Kind 180", "reply to a spec that is rejected until all members support it"),
+    ("Kind 181", "reply to a `Change` that is rejected until all members support it"),
+    ("Member 90", "set by a `Change` that is rejected until all members support it"),
+    ("Step 1", "belongs to the `Step` of a restore, which is rejected until all members support it"),
+    ("TakeControl 70", "0 until all members support it"),
+    ("Transition 30", "rejected until all members support it"),
+    ("Transition 31", "rejected until all members support it"),
 ];
 
-/// A line has an entry of the log, and a checksum of its answers and the fleet after it. An empty line begins a new
-/// fleet.
+/// Each line of the fixture has a log entry and a checksum of its replies and the resulting fleet state. An empty line
+/// starts a new fleet.
 #[test]
 fn each_entry_of_a_0_1_log_has_the_same_effect_as_in_0_1() {
     let logs = read_fixture("0.1/log-entries.txt");
@@ -68,9 +68,9 @@ fn each_entry_of_a_0_1_log_has_the_same_effect_as_in_0_1() {
             let (entry, expected) = line.split_once(' ').unwrap();
             let entry = from_hex(entry);
             let batch = codec::decode_batch(&entry).unwrap();
-            assert_eq!(codec::encode_batch(&batch), entry, "log {log}, entry {index} is written as it was");
+            assert_eq!(codec::encode_batch(&batch), entry, "log {log}, entry {index} must round-trip");
             let replies: Vec<_> = batch.0.iter().map(|command| fleet.apply(index, command)).collect();
-            // Fleets of that version had no time of their own.
+            // The fleet state of version 0.1 had no timestamp.
             let without_time = Fleet { time: Timestamp(0), ..fleet.clone() };
             let bytes = [codec::encode_results(&replies), codec::encode_fleet(&without_time)].concat();
             let current = format!("{:08x}", crc32fast::hash(&bytes));
@@ -79,7 +79,7 @@ fn each_entry_of_a_0_1_log_has_the_same_effect_as_in_0_1() {
     }
 }
 
-/// Messages of the log with the numbers of their fields, as the source has them.
+/// Returns the protobuf messages of the Raft log with their field numbers, parsed from the source code.
 fn log_fields() -> BTreeSet<String> {
     let message = Regex::new(r#"\b(?:struct|enum) (\w+)|#\[prost\([^\]]*?\btag = "(\d+)""#).unwrap();
     let mut found = BTreeSet::new();
@@ -105,7 +105,7 @@ fn every_log_field_added_since_0_1_is_safe_for_0_1_members() {
     let released = read_fixture("0.1/log-fields.txt");
     let released: BTreeSet<&str> = released.lines().collect();
     let removed: Vec<_> = released.iter().filter(|field| !current.contains(**field)).collect();
-    assert!(removed.is_empty(), "the log of version 0.1 has these fields: {removed:?}");
+    assert!(removed.is_empty(), "log fields of version 0.1 were removed: {removed:?}");
     let messages: BTreeSet<&str> = released.iter().filter_map(|field| field.split(' ').next()).collect();
     let is_added = |field: &&String| {
         let is_new_in_old = field.split(' ').next().is_some_and(|message| messages.contains(message));
@@ -116,5 +116,5 @@ fn every_log_field_added_since_0_1_is_safe_for_0_1_members() {
         .filter(is_added)
         .filter(|field| ADDED_FIELDS.iter().all(|(known, _)| known != field))
         .collect();
-    assert!(unexplained.is_empty(), "say in `LATER` why members of version 0.1 do not miss {unexplained:?}");
+    assert!(unexplained.is_empty(), "explain in `ADDED_FIELDS` why 0.1 members can ignore {unexplained:?}");
 }

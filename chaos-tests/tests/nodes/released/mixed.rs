@@ -1,8 +1,7 @@
-//! Nodes and commands of a released version beside those of today, while they serve and change apps.
+//! Runs nodes and the CLI of a released version together with the current ones, under traffic and app changes.
 //!
-//! `FLOTILLA_RELEASED` names the program of that version; without it these tests are skipped, see
-//! `docs/development.md`.
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "what was counted or skipped is said")]
+//! `FLOTILLA_RELEASED` is the path of the released binary; without it these tests are skipped, see `docs/development.md`.
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "tests print counts and skip notices")]
 
 use std::{
     collections::BTreeMap,
@@ -36,7 +35,7 @@ fn released_binary() -> Option<PathBuf> {
     program
 }
 
-/// Three nodes of the released version, made one cluster by its own command.
+/// Starts three nodes of the released version, and forms a cluster with that version's CLI.
 async fn start_released_fleet(old: &Path) -> TestFleet {
     let mut fleet = TestFleet::empty(PROGRAM);
     for number in 1..=3 {
@@ -52,7 +51,7 @@ async fn start_released_fleet(old: &Path) -> TestFleet {
     fleet
 }
 
-/// Starts a node anew with another program; `None` is that of today.
+/// Restarts a node with another binary; `None` is the current build.
 async fn restart(fleet: &mut TestFleet, node: usize, program: Option<&Path>) {
     assert!(fleet.node_mut(node).stop().await.success(), "{}", fleet.node(node).log());
     fleet.node_mut(node).settings_mut().program = program.map(Path::to_owned);
@@ -74,10 +73,10 @@ async fn stop_load(loads: [RunningLoad; 2], what: &str) {
     }
 }
 
-/// Changes one app after the other, by the commands of both versions in turn.
+/// Changes apps continuously, alternating between the CLIs of both versions.
 struct Writer {
     stop: Arc<AtomicBool>,
-    /// The last change of each app that was acknowledged, and the number of all.
+    /// Returns the last acknowledged change of each app, and the total number of changes.
     task: JoinSet<(BTreeMap<String, usize>, usize)>,
 }
 
@@ -105,7 +104,7 @@ impl Writer {
         Self { stop, task }
     }
 
-    /// Ends the writer, and checks that the fleet has all that it acknowledged.
+    /// Stops the writer, and checks that the fleet has every acknowledged change.
     async fn check(mut self, fleet: &TestFleet) {
         self.stop.store(true, Ordering::Relaxed);
         let (last, count) = self.task.join_next().await.unwrap().unwrap();
@@ -117,7 +116,7 @@ impl Writer {
     }
 }
 
-/// Runs a command that has to succeed. A busy machine may keep a node from answering in time.
+/// Runs a command that must succeed. Retries on exit code 3, because a node on a busy machine may respond too late.
 async fn run_with_retry(cli: &Cli, arguments: &str) {
     eventually(arguments, SOON, async || {
         let output = cli.run(arguments.split(' ')).await;
@@ -126,7 +125,7 @@ async fn run_with_retry(cli: &Cli, arguments: &str) {
     .await;
 }
 
-/// Asks each node alone by the command of the other version, and changes something there.
+/// Queries and changes the fleet through each node, using the CLI of the version that the node does not run.
 async fn check_cli_of_other_version(fleet: &TestFleet, old: &Path, target: &str, upgraded: usize) {
     for node in 0..3 {
         let (version, program) =
@@ -156,10 +155,10 @@ async fn check_cli_of_other_version(fleet: &TestFleet, old: &Path, target: &str,
     }
 }
 
-/// Every node says the same of apps, ports, history and events to a command.
+/// Waits until every node reports the same apps, ports, history and events to the CLI `program`.
 async fn assert_nodes_agree(fleet: &TestFleet, program: &Path) {
     for command in ["app list", "app history web", "app ports", "events"] {
-        eventually(&format!("all nodes say the same of `{command}`"), SOON, async || {
+        eventually(&format!("all nodes give the same output for `{command}`"), SOON, async || {
             let mut outputs: Vec<Value> = Vec::new();
             for node in 0..fleet.nodes().len() {
                 let cli = fleet.cli_with_program(program, &[node]);
@@ -204,10 +203,10 @@ async fn a_released_fleet_is_upgraded_node_by_node_while_it_serves_and_changes()
     fleet.apply(&new).await.assert_exit(0);
 }
 
-/// One line of what is tried while a node is old: the arguments, and what the refusal says, or nothing.
+/// The arguments of a command and its expected error message, which is empty if the command must succeed.
 type CommandCase<'a> = (&'a str, &'a str);
 
-/// Tries commands in order. `@` stands for the folder of the test.
+/// Runs the commands in order. `@` stands for the test's directory.
 async fn check_commands(fleet: &TestFleet, cases: &[CommandCase<'_>]) {
     let directory = fleet.directory().to_str().unwrap();
     for (arguments, expected_error) in cases {
@@ -245,7 +244,7 @@ async fn a_node_that_is_not_upgraded_receives_no_unsupported_changes() {
     ] {
         fleet.file(name, &content);
     }
-    let unsupported = "n3 runs 0.1.0, which does not know";
+    let unsupported = "n3 runs 0.1.0, which does not support";
     check_commands(
         &fleet,
         &[
@@ -254,9 +253,9 @@ async fn a_node_that_is_not_upgraded_receives_no_unsupported_changes() {
             ("app apply -f @/value.toml", unsupported),
             ("app apply -f @/known.toml", ""),
             ("cluster secure", "n3"),
-            ("cluster token create", "this cluster is open"),
-            ("cluster user add ann --role viewer", "this cluster is open"),
-            ("secret put key -f @/secret", "this cluster is open"),
+            ("cluster token create", "this cluster is insecure"),
+            ("cluster user add ann --role viewer", "this cluster is insecure"),
+            ("secret put key -f @/secret", "this cluster is insecure"),
             ("cluster backup @/fleet.backup", ""),
             ("app delete web --yes", ""),
             ("cluster restore @/fleet.backup --yes", ""),
@@ -265,23 +264,26 @@ async fn a_node_that_is_not_upgraded_receives_no_unsupported_changes() {
             ("app scale web all", ""),
             ("balancer add tcp-check edge --port 7410 --app web", ""),
             ("cluster demote n2", unsupported),
-            ("cluster transfer-leader n3", "n3 runs 0.1.0, which cannot be asked to lead: upgrade it first"),
+            (
+                "cluster transfer-leader n3",
+                "n3 runs 0.1.0, which does not support leadership transfer: upgrade it first",
+            ),
             ("node upgrade -f @/n1/node.toml", ""),
         ],
     )
     .await;
-    // What the old command asks for is what the old node can say.
+    // Compare with the old CLI, which only requests what the old node can report.
     assert_nodes_agree(&fleet, &old).await;
     for loads in loads {
         stop_load(loads, "a mixed fleet").await;
     }
 
-    // A node may get its old program again, as long as nothing new was written.
+    // A node can be downgraded as long as no new feature has been written to the log.
     restart(&mut fleet, 1, Some(&old)).await;
     fleet.apply(&app("web", "description = \"with one upgraded node\"")).await.assert_exit(0);
     restart(&mut fleet, 1, None).await;
 
-    // The old node is the only one that can be elected once it knows more than the one other node that runs.
+    // Only the old node can be elected once its log is newer than that of the only other running node.
     fleet.node_mut(0).kill();
     fleet.leader().await;
     fleet.cli(["node", "cordon", "n2"]).await.assert_exit(0);

@@ -1,5 +1,5 @@
-//! Everything that programs and people outside can hold on to, a line each: commands and flags, fields of specs,
-//! settings of nodes, protobuf fields, error codes, metrics. A version may add lines, and loses none.
+//! The public interface that users and external programs depend on, one item per line: commands and flags, spec fields,
+//! node settings, protobuf fields, error codes and metrics. A new version may add lines but must not remove any.
 
 use std::{
     collections::BTreeSet,
@@ -27,7 +27,7 @@ fn cli_stdout(arguments: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// A command with its flags, arguments and the commands below it.
+/// Collects a command's flags and arguments, and recursively those of its subcommands.
 fn collect_commands(path: &[&str], found: &mut BTreeSet<String>) {
     let help = cli_stdout(&[path, &["--help"]].concat());
     let name = if path.is_empty() { "flotilla".to_owned() } else { path.join(" ") };
@@ -64,7 +64,7 @@ fn spec_fields() -> BTreeSet<String> {
     found
 }
 
-/// All files below a folder with this ending.
+/// Returns all files with this extension in a directory, recursively.
 pub(super) fn find_files(directory: &Path, suffix: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory).unwrap() {
@@ -144,10 +144,10 @@ fn no_released_interface_has_been_removed() {
     let current = current_interface();
     let released = read_fixture("0.1/surface.txt");
     let removed: Vec<&str> = released.lines().filter(|line| !current.contains(*line)).collect();
-    assert!(removed.is_empty(), "programs outside use these:\n{}", removed.join("\n"));
+    assert!(removed.is_empty(), "released interfaces were removed:\n{}", removed.join("\n"));
 }
 
-/// A member of an older version stops at a spec with such a field, if it is written before that member is upgraded.
+/// A member of an older version fails on a spec with an unknown field, if it is written before that member is upgraded.
 #[test]
 fn every_spec_field_added_since_0_1_is_marked_with_its_version() {
     let released = read_fixture("0.1/surface.txt");

@@ -1,4 +1,4 @@
-//! Another process takes a node over, under load: again and again, and with successors that fail.
+//! Hot restarts of a node under load: repeated ones, and ones in which the new process fails.
 
 use std::{env, fs, os::unix::fs::PermissionsExt as _, time::Duration};
 
@@ -35,9 +35,9 @@ fn env_number(name: &str, fallback: u64) -> u64 {
     env::var(name).map_or(fallback, |number| number.parse().unwrap())
 }
 
-/// `UPGRADES=100 PER_SECOND=1000` for the full number.
+/// Set `UPGRADES=100 PER_SECOND=1000` for the full run.
 #[tokio::test]
-#[allow(clippy::print_stderr, reason = "what was counted is said")]
+#[allow(clippy::print_stderr, reason = "the test prints its counts")]
 async fn repeated_hot_restarts_cause_no_client_errors() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let (web, echo) = (Http::start("web"), Echo::start("echo"));
@@ -56,12 +56,12 @@ async fn repeated_hot_restarts_cause_no_client_errors() {
             assert_echo(&mut session, b"after").await;
         }
     }
-    for (what, load) in [("new connections", new), ("kept ones", keep_alive)] {
+    for (what, load) in [("new connections", new), ("keep-alive connections", keep_alive)] {
         let report = load.stop().await;
         eprintln!("{upgrades} upgrades, {what}: {report}");
         report.assert_clean();
     }
-    // The nodes are members as before, under the processes that were there first.
+    // The nodes are still members, and are still supervised by their original processes.
     fleet.wait_until_settled().await;
     fleet
         .apply(&spec::app("web", "\"http:8080\"", &[web.address()], "description = \"new\""))
@@ -82,13 +82,13 @@ async fn a_new_process_that_fails_at_any_step_leaves_the_old_one_serving() {
     let load = Load::http(fleet.port(8080), "/").per_second(100).start();
     let leader = fleet.leader().await;
     for (name, script, reason) in [
-        ("ends", "exit 3".to_owned(), "ended before it has answered (exit status: 3)"),
-        ("hangs", "exec sleep 100".to_owned(), "was there for too long"),
-        ("babbles", "echo hello >&0; exec sleep 100".to_owned(), "is another program"),
+        ("ends", "exit 3".to_owned(), "exited before it responded (exit status: 3)"),
+        ("hangs", "exec sleep 100".to_owned(), "timed out before it"),
+        ("babbles", "echo hello >&0; exec sleep 100".to_owned(), "sent an invalid upgrade message"),
         (
             "dies-last",
             format!("FLOTILLA_FAILS_TO_TAKE_OVER=1 exec {PROGRAM} \"$@\""),
-            "ended before it served (signal: 6 (SIGABRT)",
+            "exited before it started serving (signal: 6 (SIGABRT)",
         ),
     ] {
         let path = fleet.file(name, &format!("#!/bin/sh\n{script}\n"));
@@ -96,11 +96,11 @@ async fn a_new_process_that_fails_at_any_step_leaves_the_old_one_serving() {
         upgrade(&fleet, leader, Some(&path))
             .await
             .assert_exit(1)
-            .assert_contains("the node goes on as it was")
+            .assert_contains("the old process keeps running")
             .assert_contains(reason);
         fleet.wait_until_settled().await;
     }
-    upgrade(&fleet, leader, Some("/nowhere")).await.assert_exit(1).assert_contains("find /nowhere");
+    upgrade(&fleet, leader, Some("/nowhere")).await.assert_exit(1).assert_contains("failed to find /nowhere");
     load.stop().await.assert_clean();
     fleet
         .apply(&spec::app("web", "\"http:8080\"", &[web.address()], "description = \"new\""))
@@ -108,7 +108,7 @@ async fn a_new_process_that_fails_at_any_step_leaves_the_old_one_serving() {
         .assert_exit(0);
 }
 
-/// The next message for systemd.
+/// Receives the next `sd_notify` message.
 async fn recv_notification(systemd: &UnixDatagram) -> String {
     let mut text = [0; 64];
     let count = timeout(SOON, systemd.recv(&mut text)).await.unwrap().unwrap();
@@ -124,7 +124,7 @@ async fn systemd_is_notified_by_the_node_before_and_after_a_hot_restart() {
     let environment = environment.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec();
     fleet.add(NodeSettings { environment, ..NodeSettings::default() }).await;
     fleet.init(0).await;
-    // Once when it has started, and then again and again.
+    // `READY` once after the start, then periodic watchdog pings.
     for expected in ["READY=1", "WATCHDOG=1", "WATCHDOG=1"] {
         assert_eq!(recv_notification(&systemd).await, expected);
     }

@@ -1,4 +1,4 @@
-//! What a node of today says to members of version 0.1, and what it makes of what they say, without their program.
+//! Peer protocol compatibility between a current node and members of version 0.1, tested without the 0.1 binary.
 
 use std::{
     collections::BTreeSet,
@@ -28,10 +28,10 @@ use tokio::{net::TcpListener, task::JoinSet};
 use super::{data, from_hex, read_fixture};
 use crate::PROGRAM;
 
-/// Code of gRPC for a call that the other side does not know.
+/// The gRPC status code for an unknown method.
 const UNIMPLEMENTED: &str = "12";
 
-/// A member that votes for whoever asks, takes all entries, and knows no call that came after version 0.1.
+/// A fake member that grants every vote, accepts all entries, and implements no RPC added after version 0.1.
 #[derive(Default)]
 struct OldMember {
     received: Mutex<Vec<Command>>,
@@ -89,7 +89,7 @@ impl OldMember {
         stream.send_trailers(HeaderMap::from_iter([("grpc-status".parse().unwrap(), HeaderValue::from(0))]))
     }
 
-    /// `None` if version 0.1 does not know the call, or this test has no answer to it.
+    /// Returns `None` if version 0.1 does not have the RPC, or if this fake does not implement it.
     fn reply_to(&self, path: &str, message: &[u8]) -> Option<Vec<u8>> {
         match path.strip_prefix("/flotilla.v1.Peer/")? {
             "Vote" => {
@@ -113,7 +113,7 @@ impl OldMember {
     }
 }
 
-/// What the upgraded node says of itself.
+/// Returns the member record that the upgraded node has announced.
 fn announced_member(received: &[Command]) -> Option<&Member> {
     received.iter().find_map(|command| match &command.change {
         Change::UpdateMember { member, .. } => Some(member),
@@ -123,7 +123,7 @@ fn announced_member(received: &[Command]) -> Option<&Member> {
 
 /// A fleet with a member of version 0.1, for [`Fleet::check_supported`].
 fn fleet_of_0_1(received: &[Command]) -> Fleet {
-    let announced = announced_member(received).expect("n1 says that it is upgraded").clone();
+    let announced = announced_member(received).expect("n1 has announced its upgrade").clone();
     let member = Member { binary_version: "0.1.0".to_owned(), ..announced };
     let change = Change::InitCluster { id: ClusterId("1".to_owned()), name: String::new(), member };
     let mut fleet = Fleet::default();
@@ -131,7 +131,7 @@ fn fleet_of_0_1(received: &[Command]) -> Fleet {
     fleet
 }
 
-/// The data of version 0.1, opened by one node, whose former companions are still of that version.
+/// One current node opens the data of version 0.1, while the other members still run that version.
 #[tokio::test]
 async fn members_of_0_1_elect_a_current_node_and_receive_no_unsupported_entries() {
     if !network::enter_namespace("ip link set lo up") {
@@ -141,12 +141,12 @@ async fn members_of_0_1_elect_a_current_node_and_receive_no_unsupported_entries(
     let old = [2, 3].map(|number| OldMember::start(Ipv4Addr::new(127, 0, 0, number), &mut tasks));
     let mut fleet = data::prepare("0.1");
     fleet.node_mut(0).start().await;
-    eventually("the node leads", SOON, async || {
+    eventually("the node is the leader", SOON, async || {
         let status = fleet.node(0).status().await.map_err(|err| err.to_string())?;
         if status.leader_name == "n1" { Ok(()) } else { Err(format!("{status:?}")) }
     })
     .await;
-    eventually("the others hear that the node is upgraded", SOON, async || {
+    eventually("the other members receive the updated member record", SOON, async || {
         let all_received =
             old.iter().all(|member| announced_member(&member.received.lock().unwrap()).is_some());
         if all_received { Ok(()) } else { Err("no new record of n1".to_owned()) }
@@ -159,7 +159,7 @@ async fn members_of_0_1_elect_a_current_node_and_receive_no_unsupported_entries(
     };
     apply(app("")).await.assert_exit(0);
     let expected_error =
-        "n2 runs 0.1.0 and n3 runs 0.1.0, which do not know `timeouts.stream_idle`: upgrade them first";
+        "n2 runs 0.1.0 and n3 runs 0.1.0, which do not support `timeouts.stream_idle`: upgrade them first";
     apply(app("timeouts = { stream_idle = \"5m\" }")).await.assert_exit(1).assert_contains(expected_error);
     for member in old {
         let received = member.received.lock().unwrap();
@@ -169,12 +169,12 @@ async fn members_of_0_1_elect_a_current_node_and_receive_no_unsupported_entries(
         for command in &*received {
             before.check_supported(&command.change).unwrap();
         }
-        // The node asks them things that they do not know, and goes on without an answer.
+        // The node calls RPCs that the old members do not implement, and continues without a result.
         assert!(!member.unknown_rpcs.lock().unwrap().is_empty());
     }
 }
 
-/// A line has a message of a leader of version 0.1, and the answer of a follower of that version.
+/// Each line of the fixture has a request from a 0.1 leader and the reply of a 0.1 follower.
 #[tokio::test]
 async fn a_current_node_follows_a_leader_of_0_1() {
     if !network::enter_namespace("ip link set lo up") {
@@ -192,8 +192,8 @@ async fn a_current_node_follows_a_leader_of_0_1() {
     for line in read_fixture("0.1/follower/appends.txt").lines() {
         let (request_hex, reply_hex) = line.split_once(' ').unwrap();
         let request = v1::AppendEntriesRequest::decode(&*from_hex(request_hex)).unwrap();
-        // It refuses while it opens its store.
-        let reply = eventually("the node answers its leader", SOON, async || {
+        // The node rejects requests while it opens its store.
+        let reply = eventually("the node replies to the leader", SOON, async || {
             let response = leader.clone().append_entries(request.clone()).await;
             response.map_err(|status| status.message().to_owned())
         });
@@ -205,7 +205,7 @@ async fn a_current_node_follows_a_leader_of_0_1() {
     {
         let expected: Value =
             serde_json::from_str(&read_fixture(&format!("0.1/follower/{fixture}.json"))).unwrap();
-        eventually(&format!("`{command}` says what it said"), SOON, async || {
+        eventually(&format!("the output of `{command}` matches version 0.1"), SOON, async || {
             let current = fleet.cli(command.split(' ').chain(["-o", "json"])).await.assert_exit(0).json();
             data::check_preserved(&expected, &current, command)
         })

@@ -1,4 +1,4 @@
-//! Who counts as the user of a node's machine, and when access ends. All of it runs on one machine.
+//! Which connections are authenticated as the node's local user, and when access is revoked. All nodes run on one host.
 
 use std::{fs, net::SocketAddr, os::unix::fs::symlink, path::Path, process::Stdio, time::Duration};
 
@@ -35,14 +35,14 @@ fn tcp_app(name: &str, port: u16, target: SocketAddr) -> String {
     )
 }
 
-/// The command line with a home directory of its own.
+/// Returns a CLI with its own home directory.
 fn cli(fleet: &TestFleet, home: &str, address: SocketAddr) -> Cli {
     let home = fleet.directory().join(home);
     fs::create_dir_all(&home).unwrap();
     Cli::new(PROGRAM, home, &address.to_string())
 }
 
-/// Returns the token of a user.
+/// Adds a user and returns the user's token.
 async fn add_user(fleet: &TestFleet, name: &str, options: &[&str]) -> String {
     let arguments = [&["cluster", "user", "add", name, "--uses", "2", "--role"], options].concat();
     fleet.cli(arguments).await.assert_exit(0).stdout.trim().to_owned()
@@ -78,7 +78,7 @@ async fn connections_from_apps_and_probes_never_get_the_privileges_of_the_local_
             ..NodeSettings::default()
         })
         .await;
-    // A neighbour that has no cluster yet.
+    // A second node on the same host, which is not in a cluster yet.
     fleet.add(NodeSettings::default()).await;
     fleet.init(0).await;
     let [node, neighbour] = fleet.nodes() else { panic!("there are two nodes") };
@@ -116,7 +116,7 @@ async fn connections_from_apps_and_probes_never_get_the_privileges_of_the_local_
         .assert_exit(1)
         .assert_contains("E0615");
 
-    // Tokens and certificates work through an app, whatever wrong tokens come the same way.
+    // Valid tokens and certificates work through an app, even after many invalid tokens from the same source.
     let token = add_user(&fleet, "ann", &["viewer"]).await;
     let url = format!("http://{}/v1/apps", node.port(9001));
     let wrong = format!("{url}?[1-15]");
@@ -165,7 +165,7 @@ async fn streams_are_closed_when_their_credentials_are_revoked() {
         let cli = cli(&fleet, name, node.cluster_address());
         cli.run(["context", "add", "fra", "--token-file", &fleet.file("token", &token)]).await.assert_exit(0);
         let (command, mut lines) = cli.spawn(&[if name == "ann" { "events" } else { "audit" }, "-f"]);
-        lines.next_line().await.unwrap().expect("the command prints what has happened");
+        lines.next_line().await.unwrap().expect("the command prints past entries");
         commands.push((command, lines));
         streams.push(open_stream(&dashboard, &token).await);
     }
@@ -183,7 +183,7 @@ async fn streams_are_closed_when_their_credentials_are_revoked() {
         assert_eq!(timeout(SOON, command.wait()).await.expect("the command ends").unwrap().code(), Some(1));
     }
     assert!(unaffected.try_wait().unwrap().is_none(), "the stream of another user has ended");
-    // The context of a removed user does not lock the user of the node out.
+    // The context of a removed user does not lock out the node's local user.
     cli(&fleet, "ann", node.cluster_address()).run(["cluster", "user", "list"]).await.assert_exit(0);
 }
 
@@ -239,7 +239,7 @@ async fn a_node_serves_tls_on_its_admin_port_and_does_not_leak_header_secrets() 
     fleet.node_mut(0).start().await;
     serves("marked-second").await;
 
-    // A node that is slow to complete the TLS handshake is waited for.
+    // The CLI waits for a node that is slow to complete the TLS handshake.
     fleet.node(0).pause();
     let resume = async {
         tokio::time::sleep(Duration::from_secs(3)).await;

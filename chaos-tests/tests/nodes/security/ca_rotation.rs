@@ -1,4 +1,4 @@
-//! The authority of a cluster is replaced while it serves.
+//! Rotation of the cluster CA under traffic.
 
 use flotilla_chaos_tests::process::NodeSettings;
 
@@ -28,22 +28,22 @@ async fn the_ca_is_rotated_under_load_without_failed_requests() {
 
     let rotation = async {
         fleet.cli(["cluster", "ca", "rotate"]).await.assert_exit(0);
-        // Two at once would leave some that know none of them.
+        // Overlapping rotations would leave some clients trusting none of the current CAs.
         fleet.cli(["cluster", "ca", "rotate"]).await.assert_exit(1).assert_contains("still believed");
         fleet.cli(["cluster", "ca", "rotate", "--finish"]).await.assert_exit(0);
     };
     with_concurrent_writes(&fleet, "replaced", rotation).await;
     let report = requests.stop().await;
-    eprintln!("requests meanwhile: {report}");
+    eprintln!("requests during the rotation: {report}");
     report.assert_clean();
     for node in 0..3 {
         fleet.cli_at(node, ["app", "list"]).await.assert_exit(0);
     }
-    // She has not been here meanwhile, and learns of the new one by the old one.
+    // Ann was offline during the rotation, and verifies the new CA through the old one.
     assert_output(as_user(&fleet, "ann", "cluster status"), 0, "healthy");
     assert_output(as_user(&fleet, "ci-1", &enrol), 0, "you are ci");
 
-    // A node that was away all the time is known by its key, and a new one by the new authority.
+    // A node that was down during the whole rotation is authenticated by its key; a new node uses the new CA.
     fleet.node_mut(2).kill();
     fleet.cli(["cluster", "ca", "rotate"]).await.assert_exit(0);
     fleet.cli(["cluster", "ca", "rotate", "--finish"]).await.assert_exit(0);
@@ -53,7 +53,7 @@ async fn the_ca_is_rotated_under_load_without_failed_requests() {
     fleet.cli_at(fourth, ["cluster", "join", "198.18.0.1"]).await.assert_exit(0);
     wait_for_members(&fleet, 4).await;
 
-    // A token outlives two rotations, and is listed as ended after the third.
+    // A token stays valid for two rotations, and is listed as invalid after the third.
     assert_output(as_user(&fleet, "ci-2", &enrol), 0, "you are ci");
     assert!(!fleet.cli(["cluster", "token", "list"]).await.assert_exit(0).stdout.contains("ended"));
     fleet.cli(["cluster", "ca", "rotate"]).await.assert_exit(0);

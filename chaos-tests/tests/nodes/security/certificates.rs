@@ -1,4 +1,4 @@
-//! A certificate that is brought once is on every node, and its key on no disk.
+//! A certificate that is imported once is served by every node, and its key is never on disk in plain text.
 
 use std::{fs, path::Path, process::Command};
 
@@ -13,7 +13,7 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, 
 use super::secrets::files_containing;
 use crate::PROGRAM;
 
-/// An authority, with a directory for what it issues.
+/// A CA with a directory for the certificates that it issues.
 struct TestCa {
     issuer: CertifiedIssuer<'static, KeyPair>,
     directory: tempfile::TempDir,
@@ -23,7 +23,7 @@ impl TestCa {
     fn new() -> Self {
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        // Else a certificate would bear the name of its issuer, and pass for one that has signed itself.
+        // Otherwise a certificate would have the same subject as its issuer, and look self-signed.
         params.distinguished_name.push(DnType::CommonName, "authority of a test");
         let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
         let directory = tempfile::tempdir().unwrap();
@@ -31,7 +31,7 @@ impl TestCa {
         Self { issuer, directory }
     }
 
-    /// Issues a certificate, and returns its serial number. `NAME.pem` and `NAME.key` have it.
+    /// Issues a certificate into `NAME.pem` and `NAME.key`, and returns the private key in PEM.
     fn issue(&self, name: &str, host: &str, serial: u64) -> String {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new([host.to_owned()]).unwrap();
@@ -52,7 +52,7 @@ impl TestCa {
     }
 }
 
-/// Waits until each node answers for `host` with a certificate of the authority that has the serial number `serial`.
+/// Waits until every node presents a certificate for `host` that the CA has issued with the serial number `serial`.
 async fn wait_for_certificate(fleet: &TestFleet, ca: &TestCa, host: &str, serial: &str) {
     for address in fleet.port(9443) {
         eventually(&format!("{address} serves {host} with certificate {serial}"), SOON, async || {
@@ -72,7 +72,7 @@ async fn wait_for_certificate(fleet: &TestFleet, ca: &TestCa, host: &str, serial
     }
 }
 
-/// Lines of a key, as they would stand in a file.
+/// Returns the first base64 line of a PEM key, to search files for.
 fn key_marker(key: &str) -> &str {
     key.lines().nth(1).unwrap()
 }
@@ -83,7 +83,7 @@ async fn a_certificate_serves_on_every_node_and_its_key_is_on_no_disk() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let ca = TestCa::new();
     let echo = origin::Http::start("in");
-    // One node has a file for the same host, and of the same name.
+    // One node has a local certificate file with the same name, for the same host.
     let files = fleet.node(0).data_dir().join("certificates");
     fs::create_dir_all(&files).unwrap();
     ca.issue("old", "shop.example", 1);
@@ -91,7 +91,7 @@ async fn a_certificate_serves_on_every_node_and_its_key_is_on_no_disk() {
         fs::copy(ca.path(&format!("old.{extension}")), files.join(format!("shop.{extension}"))).unwrap();
     }
     let first = ca.issue("first", "shop.example", 2);
-    ca.import(&fleet, "first").await.assert_exit(0).assert_contains("every node has shop");
+    ca.import(&fleet, "first").await.assert_exit(0).assert_contains("imported shop");
     let spec = format!(
         "[[app]]\nname = \"web\"\nlisten = [\"https:9443\"]\ntargets = [\"{}\"]\ncheck = \"none\"",
         echo.address()
@@ -108,7 +108,7 @@ async fn a_certificate_serves_on_every_node_and_its_key_is_on_no_disk() {
     let (_, metrics) = get(fleet.node(1).admin_address(), "/metrics").await.unwrap();
     assert!(metrics.contains("flotilla_tls_certificate_not_after_timestamp_seconds{certificate=\"shop\"}"));
 
-    // The next one comes without a rollout, and what is no pair changes nothing.
+    // A new certificate is served without a rollout, and a mismatched key changes nothing.
     let second = ca.issue("second", "shop.example", 3);
     ca.import(&fleet, "second").await.assert_exit(0);
     wait_for_certificate(&fleet, &ca, "shop.example", "03").await;
@@ -123,7 +123,7 @@ async fn a_certificate_serves_on_every_node_and_its_key_is_on_no_disk() {
         .assert_exit(1)
         .assert_contains("certificate shop is used by web");
 
-    // A new node serves with it, and one that starts again, without the others.
+    // A new node serves the certificate, and so does a node that restarts without the others.
     let new = fleet.add(NodeSettings::default()).await;
     fleet.join(new, 0).await;
     wait_for_certificate(&fleet, &ca, "shop.example", "03").await;
@@ -152,6 +152,6 @@ async fn an_insecure_cluster_rejects_certificates_and_explains_how_to_enable_mtl
     ca.import(&fleet, "first")
         .await
         .assert_exit(1)
-        .assert_contains("this cluster is open")
+        .assert_contains("this cluster is insecure")
         .assert_contains("cluster secure");
 }

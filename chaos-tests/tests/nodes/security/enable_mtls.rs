@@ -1,4 +1,4 @@
-//! An open cluster is closed while it serves.
+//! Enabling mTLS in an insecure cluster under traffic.
 
 use flotilla_api::v1::ListAppsRequest;
 use flotilla_chaos_tests::{
@@ -9,9 +9,9 @@ use tonic::Code;
 
 use crate::machines::{setup_machines, start_nodes, start_traffic, wait_for_members, with_concurrent_writes};
 
-/// What `cluster status` says, whether or not a leader is there at this moment.
+/// Waits until the output of `cluster status` contains `text`, whether or not there is currently a leader.
 async fn wait_for_status(fleet: &TestFleet, text: &str) {
-    eventually(&format!("the status says `{text}`"), SOON, async || {
+    eventually(&format!("the status contains `{text}`"), SOON, async || {
         let status = fleet.cli(["cluster", "status"]).await;
         if status.stdout.contains(text) { Ok(()) } else { Err(status) }
     })
@@ -26,27 +26,31 @@ async fn mtls_is_enabled_under_load_without_failed_requests() {
     let mut fleet = start_nodes(3).await;
     fleet.cli_at(0, ["cluster", "init", "--name", "fra", "--open"]).await.assert_exit(0);
     wait_for_members(&fleet, 3).await;
-    // A node that is away has no key to be known by, so closing does not begin.
+    // A node that is down cannot report its public key, so the change does not start.
     fleet.node_mut(2).kill();
-    fleet.cli(["cluster", "secure"]).await.assert_exit(1).assert_contains("node n3 does not say its key");
+    fleet
+        .cli(["cluster", "secure"])
+        .await
+        .assert_exit(1)
+        .assert_contains("failed to get the public key of node n3");
     fleet.node_mut(2).start().await;
     wait_for_members(&fleet, 3).await;
 
     let (_web, requests) = start_traffic(&fleet).await;
     let mut anonymous = fleet.node(1).client().await.unwrap();
 
-    // Called off before the last step, and nobody has noticed.
+    // Cancelling before the last step does not affect clients.
     let cancelled = async {
         fleet.cli(["cluster", "secure", "--prepare"]).await.assert_exit(0);
-        wait_for_status(&fleet, "still open").await;
+        wait_for_status(&fleet, "still insecure").await;
         anonymous.list_apps(ListAppsRequest {}).await.unwrap();
         fleet.cli(["cluster", "secure", "--undo"]).await.assert_exit(0);
     };
     with_concurrent_writes(&fleet, "undone", cancelled).await;
-    wait_for_status(&fleet, "this cluster is open").await;
+    wait_for_status(&fleet, "this cluster is insecure").await;
 
     let secured = async {
-        fleet.cli(["cluster", "secure"]).await.assert_exit(0).assert_contains("the cluster is closed")
+        fleet.cli(["cluster", "secure"]).await.assert_exit(0).assert_contains("the cluster is secured")
     };
     with_concurrent_writes(&fleet, "secured", secured).await;
     let refused = anonymous.list_apps(ListAppsRequest {}).await.unwrap_err();
@@ -55,12 +59,12 @@ async fn mtls_is_enabled_under_load_without_failed_requests() {
         .cli(["cluster", "secure", "--undo"])
         .await
         .assert_exit(1)
-        .assert_contains("the cluster is closed, and stays so");
+        .assert_contains("already secured, and mTLS cannot be disabled");
     let report = requests.stop().await;
-    eprintln!("requests meanwhile: {report}");
+    eprintln!("requests during the change: {report}");
     report.assert_clean();
 
-    // And it is so after a start.
+    // mTLS stays enabled after a restart.
     for node in 0..3 {
         fleet.node_mut(node).kill();
     }

@@ -1,4 +1,4 @@
-//! Certificates end, and clocks are wrong.
+//! Certificate expiry and clock skew.
 
 use std::{fs, time::Duration};
 
@@ -15,10 +15,10 @@ use crate::{
 };
 
 const DAY: i64 = 24 * 3600;
-/// Within this a node looks at its certificate.
+/// A node checks its certificate for renewal within this time.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Each machine has a clock that is ahead by so many seconds.
+/// Starts three nodes whose clocks are ahead by the given numbers of seconds.
 async fn start_with_clock_offsets(ahead: [i64; 3]) -> (TestFleet, [SkewedClock; 3]) {
     let mut fleet = TestFleet::empty(PROGRAM);
     let join = (1..=3).map(|machine| (address(machine), 7400).into()).collect::<Vec<_>>();
@@ -43,12 +43,12 @@ async fn wait_for_renewal(fleet: &TestFleet, before: &[Vec<u8>], nodes: &[usize]
     eventually("the certificates are renewed", RENEWAL_TIMEOUT, async || {
         let now = certificates(fleet);
         let old: Vec<_> = nodes.iter().filter(|node| now[**node] == before[**node]).collect();
-        if old.is_empty() { Ok(()) } else { Err(format!("those of {old:?} are old")) }
+        if old.is_empty() { Ok(()) } else { Err(format!("nodes {old:?} have not renewed")) }
     })
     .await;
 }
 
-/// By somebody whose clock is that of the nodes.
+/// Waits until `count` nodes are ready, using a CLI whose clock matches that of the nodes.
 async fn wait_until_ready(fleet: &TestFleet, clock: &SkewedClock, count: usize) {
     eventually(&format!("{count} nodes are ready"), RENEWAL_TIMEOUT, async || {
         let (_, text) = as_user_with_env(fleet, ".", clock.environment(), "cluster status");
@@ -70,15 +70,15 @@ async fn certificates_are_renewed_while_nodes_run_and_after_a_month_of_downtime(
     let file = fleet.file("ann.token", &token);
     assert_output(as_user(&fleet, "ann", &format!("context add fra --token-file {file}")), 0, "you are ann");
 
-    // Two thirds of seven days are over.
+    // Two thirds of the certificates' seven-day lifetime have passed.
     let before = certificates(&fleet);
     all_at(5);
     wait_for_renewal(&fleet, &before, &[0, 1, 2]).await;
     wait_until_ready(&fleet, &clocks[0], 3).await;
-    // To who has still the old day the certificates are of the future.
-    assert_output(as_user(&fleet, "ann", "app list"), 3, "one of the two clocks is days off");
+    // For a client whose clock has not advanced, the new certificates are not valid yet.
+    assert_output(as_user(&fleet, "ann", "app list"), 3, "its clock or this machine's is off by days");
 
-    // All are switched off for a month, and then one of them for another.
+    // All nodes are down for a month, and then one of them for another month.
     let token = |ttl: &str| {
         let (_, text) = as_user_with_env(
             &fleet,
@@ -100,7 +100,7 @@ async fn certificates_are_renewed_while_nodes_run_and_after_a_month_of_downtime(
     }
     wait_for_renewal(&fleet, &before, &[0, 1, 2]).await;
     wait_until_ready(&fleet, &clocks[0], 3).await;
-    // Tokens expire by the calendar.
+    // Tokens expire by wall-clock time.
     for (file, code, text) in tokens {
         assert_output(
             as_user_with_env(
@@ -120,10 +120,10 @@ async fn certificates_are_renewed_while_nodes_run_and_after_a_month_of_downtime(
     fleet.node_mut(2).start().await;
     wait_until_ready(&fleet, &clocks[0], 3).await;
 
-    // Those of people hold for a year, and are renewed while they are used.
+    // User certificates are valid for a year, and are renewed only while they are in use.
     all_at(400);
-    let text = "the certificate of this call has expired; an admin of the cluster can give a new one";
-    eventually("it has expired", RENEWAL_TIMEOUT, async || {
+    let text = "the client certificate has expired; a cluster admin can issue a new one";
+    eventually("the user certificate has expired", RENEWAL_TIMEOUT, async || {
         let (_, output) = as_user_with_env(&fleet, "ann", clocks[0].environment(), "app list");
         if output.contains(text) { Ok(()) } else { Err(output) }
     })

@@ -1,4 +1,4 @@
-//! Who may use the HTTP API of a closed cluster from another machine.
+//! Authorization of remote HTTP API requests in a secured cluster.
 
 use std::process::Command;
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::machines::{address, setup_machines, start_nodes, wait_for_members};
 
-/// Status of the answer, and its document.
+/// Sends a request to the first node, and returns the status and the JSON body of the response.
 fn send_request(method: &str, path: &str, token: &str, body: &str) -> (String, Value) {
     let url = format!("http://{}:7401{path}", address(1));
     let mut curl = Command::new("curl");
@@ -62,7 +62,7 @@ async fn a_bearer_token_has_the_permissions_of_its_user() {
     check("PUT", "/v1/apps", &deployer, &app("shop-web"), ("200", ""));
     check("PUT", "/v1/apps", &deployer, &app("other"), ("403", "E0604"));
     check("POST", "/v1/nodes/n1", &deployer, r#"{"action":"drain"}"#, ("403", "E0604"));
-    // The other node knows him as well, and the audit says who it was.
+    // The audit log records the user and the source address.
     fleet.cli_at(0, ["audit"]).await.assert_exit(0).assert_contains("deployer from 198.18.0.254");
     fleet.cli_at(0, ["cluster", "user", "remove", "deployer"]).await.assert_exit(0);
     check("DELETE", "/v1/apps/shop-web", &deployer, "", ("403", "E0610"));

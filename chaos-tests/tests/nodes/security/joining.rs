@@ -1,4 +1,4 @@
-//! How nodes come into a cluster, and out of it.
+//! How nodes join and leave a cluster.
 
 use std::{path::Path, process::Command};
 
@@ -27,8 +27,8 @@ async fn one_command_creates_a_secured_cluster_of_three_machines() {
         .cli_at(0, ["cluster", "init", "--name", "fra"])
         .await
         .assert_exit(0)
-        .assert_contains("kept as context fra");
-    // A playbook goes on to the next nodes at once.
+        .assert_contains("saved as context fra");
+    // A playbook runs the same command on the other nodes immediately.
     for node in 1..3 {
         fleet
             .cli_at(node, ["cluster", "init", "--name", "fra"])
@@ -48,25 +48,25 @@ async fn one_command_creates_a_secured_cluster_of_three_machines() {
         .assert_exit(0)
         .assert_contains("was let in from 198.18.0.2:7400, invited by `cluster init`");
 
-    // A program that knows nothing of certificates, on another machine: it hears what it lacks, and who has it.
+    // A remote client without a certificate gets an error that says what is missing and who can issue it.
     let endpoint = tonic::transport::Endpoint::from_static("http://198.18.0.2:7400");
     let mut old = FleetClient::new(endpoint.connect().await.unwrap());
     let refused = old.list_apps(ListAppsRequest {}).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unauthenticated);
-    let expected =
-        "cluster fra is closed: this call needs a certificate, which an admin of the cluster can give";
+    let expected = "cluster fra requires authentication: this call needs a client certificate, which a cluster admin \
+         can issue";
     assert_eq!(refused.message(), expected);
 
-    // On the machine of a node its user goes on as ever, and others do not.
+    // On a node's host, the user who runs the node needs no certificate, but other users do.
     assert_eq!(on_machine(2, "0", "app list").0, Some(0));
     let (code, output) = on_machine(2, "65534", "app list");
     assert_eq!(code, Some(1), "{output}");
-    assert!(output.contains("user 65534 of this machine needs a certificate"), "{output}");
+    assert!(output.contains("local user 65534 must be root or have a client certificate"), "{output}");
 
-    // Nobody has invited the fourth, until somebody who may brings it.
+    // The fourth node is not invited, and is rejected until an authorized user joins it.
     let settings = NodeSettings { join: vec![(address(2), 7400).into()], ..NodeSettings::default() };
     let fourth = add_node(&mut fleet, 4, settings).await;
-    eventually("the fourth node hears why it is not let in", SOON, async || {
+    eventually("the fourth node logs why it is rejected", SOON, async || {
         let log = fleet.node(fourth).log();
         log.contains("nobody has invited node n4 at 198.18.0.4").then_some(()).ok_or(log)
     })
@@ -74,7 +74,7 @@ async fn one_command_creates_a_secured_cluster_of_three_machines() {
     fleet.cli_at(fourth, ["cluster", "join", "198.18.0.1"]).await.assert_exit(0);
     wait_for_members(&fleet, 4).await;
 
-    // Each node starts again and finds the others.
+    // All nodes restart and reconnect to each other.
     for node in 0..4 {
         fleet.node_mut(node).kill();
     }
@@ -83,16 +83,16 @@ async fn one_command_creates_a_secured_cluster_of_three_machines() {
     }
     wait_for_members(&fleet, 4).await;
 
-    // The leader stops, and makes another one its successor.
+    // The leader transfers leadership when it stops.
     let status = fleet.cli(["cluster", "status", "-o", "json"]).await.assert_exit(0).json();
     let leader = fleet.nodes().iter().position(|node| status["leader"] == node.name()).unwrap();
     assert!(fleet.node_mut(leader).stop().await.success());
-    assert!(fleet.node(leader).log().contains("leadership handed over"), "{}", fleet.node(leader).log());
+    assert!(fleet.node(leader).log().contains("leadership transferred"), "{}", fleet.node(leader).log());
     fleet.node_mut(leader).start().await;
     wait_for_members(&fleet, 4).await;
 
-    // One that is taken out is out.
-    eventually("the fourth node ends", SOON, async || {
+    // A removed node exits and cannot rejoin.
+    eventually("the fourth node exits", SOON, async || {
         let removed = fleet.cli_at(0, ["node", "remove", "n4", "--force", "--yes"]).await;
         fleet.node_mut(fourth).has_exited().then_some(()).ok_or(removed.to_string())
     })
@@ -100,7 +100,7 @@ async fn one_command_creates_a_secured_cluster_of_three_machines() {
     let exit_status = fleet.node_mut(fourth).start_and_fail().await;
     let log = fleet.node(fourth).log();
     assert!(exit_status.success(), "{log}");
-    assert_eq!(log.matches("to come back as a new one it needs an empty data directory").count(), 2, "{log}");
+    assert_eq!(log.matches("to join as a new node it needs an empty data directory").count(), 2, "{log}");
 }
 
 #[tokio::test]
@@ -111,7 +111,7 @@ async fn an_insecure_cluster_requires_no_credentials_and_reports_it() {
     let fleet = start_nodes(2).await;
     fleet.cli_at(0, ["cluster", "init", "--open"]).await.assert_exit(0);
     wait_for_members(&fleet, 2).await;
-    fleet.cli(["cluster", "status"]).await.assert_exit(0).assert_contains("this cluster is open");
+    fleet.cli(["cluster", "status"]).await.assert_exit(0).assert_contains("this cluster is insecure");
     let mut anonymous = fleet.node(1).client().await.unwrap();
     let status = anonymous.cluster_status(ClusterStatusRequest {}).await.unwrap().into_inner();
     assert_eq!(status.trust, "open");
@@ -124,7 +124,7 @@ async fn no_node_joins_uninvited_after_the_join_window() {
     }
     let fleet = start_nodes(2).await;
     fleet.cli_at(0, ["cluster", "init", "--join-window", "0s"]).await.assert_exit(0);
-    eventually("the second node hears why", SOON, async || {
+    eventually("the second node logs why it is rejected", SOON, async || {
         let log = fleet.node(1).log();
         log.contains("nobody has invited node n2").then_some(()).ok_or(log)
     })
@@ -165,7 +165,7 @@ async fn a_join_token_has_a_use_limit_and_is_sent_only_to_its_own_cluster() {
     })
     .await;
 
-    // One that was revoked lets nobody in, however new it is.
+    // A revoked token is rejected, even if it has never been used.
     let token = fleet.cli_at(0, ["cluster", "token", "create", "--uses", "5"]).await.assert_exit(0).stdout;
     let listed = fleet.cli_at(0, ["cluster", "token", "list", "-o", "json"]).await.assert_exit(0).json();
     let id = listed["items"][0]["id"].as_str().unwrap();
@@ -180,7 +180,7 @@ async fn a_join_token_has_a_use_limit_and_is_sent_only_to_its_own_cluster() {
     let count_rejections =
         |log: String| log.matches("the token has expired, was used or was revoked").count();
     let before = count_rejections(fleet.node(third).log());
-    // A node says once what it is told each time, until it starts again.
+    // A node logs a repeated rejection only once until it restarts.
     fleet.node_mut(third).kill();
     fleet.node_mut(third).start().await;
     eventually("the new token is refused, too", SOON, async || {
@@ -200,7 +200,7 @@ async fn nodes_rejoin_by_their_keys_with_an_old_disk_and_after_a_recovery() {
     fleet.cli_at(0, ["cluster", "init", "--name", "fra"]).await.assert_exit(0);
     wait_for_members(&fleet, 3).await;
 
-    // The disk of the third node is put back to what it was some changes ago.
+    // The third node's disk is restored to its state of a few changes ago.
     let copy = |from: &Path, to: &Path| {
         assert!(Command::new("cp").arg("-aT").args([from, to]).status().unwrap().success());
     };
@@ -211,22 +211,22 @@ async fn nodes_rejoin_by_their_keys_with_an_old_disk_and_after_a_recovery() {
     wait_for_members(&fleet, 3).await;
     with_concurrent_writes(&fleet, "later", async { wait_for_members(&fleet, 3).await }).await;
     let tokens = fleet.cli(["cluster", "token", "list", "-o", "json"]).await.assert_exit(0).json();
-    assert_eq!(tokens["items"], serde_json::json!([]), "it can come by its key alone");
+    assert_eq!(tokens["items"], serde_json::json!([]), "the node can only rejoin by its key");
     fleet.node_mut(2).kill();
     std::fs::remove_dir_all(&data).unwrap();
     copy(&old, &data);
     fleet.node_mut(2).start().await;
     eventually("the third node is a new member", SOON, async || {
         let log = fleet.node(2).log();
-        if log.contains("back as a new member") { Ok(()) } else { Err(log) }
+        if log.contains("rejoined as a new member") { Ok(()) } else { Err(log) }
     })
     .await;
     wait_for_members(&fleet, 3).await;
 
-    // Most voters are gone, and come back after the third has founded the cluster anew.
+    // A majority of the voters is lost, and returns after the third node has recovered the cluster.
     fleet.node_mut(0).kill();
     fleet.node_mut(1).kill();
-    eventually("the third node finds out that it is alone", SOON, async || {
+    eventually("the third node detects the loss of quorum and recovers", SOON, async || {
         let recovered = fleet.cli_at(2, ["cluster", "recover", "--yes"]).await;
         if recovered.code == Some(0) { Ok(()) } else { Err(recovered) }
     })

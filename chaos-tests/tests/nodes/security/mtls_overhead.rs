@@ -1,11 +1,11 @@
-//! What TLS between the nodes costs.
+//! Measures the overhead of mTLS between nodes.
 
 use flotilla_api::v1::RemoveBalancerRequest;
 use flotilla_chaos_tests::process::{NodeSettings, TestFleet};
 
 use crate::PROGRAM;
 
-/// Changes per second of one node's fleet with this many callers: each is an entry of the log that three nodes agree on.
+/// Measures changes per second with this many concurrent callers. Each change is a log entry replicated to three nodes.
 async fn changes_per_second(fleet: &TestFleet, callers: usize) -> f64 {
     const CHANGES_PER_CALLER: usize = 200;
     let leader = fleet.leader().await;
@@ -39,10 +39,10 @@ async fn what_a_change_costs_with_mtls() {
         for _ in 0..7 {
             let (secured, insecure) =
                 (changes_per_second(&secured, callers).await, changes_per_second(&insecure, callers).await);
-            eprintln!("{callers} callers: closed {secured:.0}/s, open {insecure:.0}/s");
+            eprintln!("{callers} callers: mTLS {secured:.0}/s, insecure {insecure:.0}/s");
             ratios.push(secured / insecure);
         }
         ratios.sort_by(f64::total_cmp);
-        eprintln!("{callers} callers: closed has {:.2} of open, the median of {}", ratios[3], ratios.len());
+        eprintln!("{callers} callers: mTLS / insecure = {:.2}, median of {}", ratios[3], ratios.len());
     }
 }

@@ -1,4 +1,4 @@
-//! Secrets of the fleet are read by nodes alone.
+//! Only nodes can read the fleet's secrets.
 
 use std::{fs, path::Path, process::Command};
 
@@ -11,7 +11,7 @@ use flotilla_chaos_tests::{
 
 use crate::PROGRAM;
 
-/// Files below that have this text in them.
+/// Returns the paths of all files under `directory` that contain `text`, one per line.
 pub(crate) fn files_containing(directory: &Path, text: &str) -> String {
     let found = Command::new("grep").args(["-rlaF", "--", text]).arg(directory).output().unwrap();
     String::from_utf8(found.stdout).unwrap()
@@ -34,12 +34,12 @@ async fn a_secret_serves_on_every_node_and_is_on_no_disk() {
         "[[app]]\nname = \"web\"\nlisten = [\"http:9000\"]\ntargets = [\"{}\"]\ncheck = \"none\"\n[app.access]\nbasic = {{ file = \"secret:users\" }}",
         echo.address()
     );
-    fleet.apply(&spec).await.assert_exit(1).assert_contains("there is no secret `users`");
+    fleet.apply(&spec).await.assert_exit(1).assert_contains("secret `users` does not exist");
     put(format!("{marker}:{hash}\n")).await;
     fleet.apply(&spec).await.assert_exit(0);
     let wait_for_status = async |user: &str, expected: &str| {
         for address in fleet.port(9000) {
-            eventually(&format!("{address} answers {user} with {expected}"), SOON, async || {
+            eventually(&format!("{address} responds to {user} with {expected}"), SOON, async || {
                 let args = ["-s", "-o", "/dev/null", "-w", "%{http_code}", "-u", &format!("{user}:{marker}")]
                     .map(str::to_owned);
                 let output =
@@ -58,7 +58,7 @@ async fn a_secret_serves_on_every_node_and_is_on_no_disk() {
         .assert_exit(1)
         .assert_contains("app web uses secret `users`");
     fleet.cli(["secret", "list"]).await.assert_exit(0).assert_contains("users");
-    // What else a node shows of itself, and what others on its machine see of it.
+    // Also search the backup, the metrics, and what other local processes can read in `/proc`.
     fleet.cli(["cluster", "backup", "fleet.backup"]).await.assert_exit(0);
     fleet.cli(["app", "get", "web"]).await.assert_exit(0);
     for node in fleet.nodes() {
@@ -73,7 +73,7 @@ async fn a_secret_serves_on_every_node_and_is_on_no_disk() {
     for text in [marker, &hash] {
         assert_eq!(files_containing(fleet.directory(), text), "", "`{text}` is in these files");
     }
-    // Another one under the name, without a rollout.
+    // Replacing the secret needs no rollout.
     put(format!("other:{hash}\n")).await;
     wait_for_status("other", "200").await;
 }
@@ -87,11 +87,11 @@ async fn a_secret_with_a_chain_and_its_key_is_the_certificate_of_a_port() {
         "[[app]]\nname = \"shop\"\nlisten = [\"https:8443\"]\ntls = {{ certificate = \"secret:shop\" }}\ntargets = [\"{}\"]",
         origin.address()
     );
-    fleet.apply(&spec).await.assert_exit(1).assert_contains("there is no secret `shop`");
+    fleet.apply(&spec).await.assert_exit(1).assert_contains("secret `shop` does not exist");
     fleet
         .apply(&spec.replace("secret:shop", "secret:../shop"))
         .await
-        .assert_contains("is not a certificate's name");
+        .assert_contains("is not a valid certificate name");
     let address = fleet.node(0).port(8443);
     // The second certificate replaces the first without a rollout.
     for _ in 0..2 {

@@ -1,4 +1,4 @@
-//! What a closed cluster hears from those whom it does not know.
+//! How a secured cluster handles unauthenticated clients.
 
 use std::time::Duration;
 
@@ -14,15 +14,16 @@ use crate::machines::{
     add_node, address, as_user, assert_output, setup_machines, start_nodes, wait_for_members,
 };
 
-/// Connections that a node keeps for strangers at one address: half of them while they have said nothing.
+/// Unauthenticated connections that a node keeps per source address. Half of them are for clients that have sent
+/// nothing yet.
 const PREAUTH_CONNECTIONS_MAX: usize = 64;
-/// An ECDSA key on P-256 as certificates have it, up to its point.
+/// The DER `SubjectPublicKeyInfo` of an ECDSA P-256 key, up to the coordinates of its point.
 const P256_SPKI_PREFIX: [u8; 27] = [
     0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a, 0x86,
     0x48, 0xce, 0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00, 0x04,
 ];
 
-/// True also if it is not known yet.
+/// Returns `true` until a close or reset has been received.
 fn is_open(stream: &TcpStream) -> bool {
     let mut bytes = [0; 1024];
     loop {
@@ -46,18 +47,18 @@ async fn unauthenticated_clients_are_limited_and_cannot_lock_out_users() {
     for number in 0..200 {
         let mut stream = TcpStream::connect((address(1), 7400)).await.unwrap();
         if number % 2 == 0 {
-            // As HTTP/2 begins, with empty settings (RFC 9113 §3.4). The node may have closed it already.
+            // The HTTP/2 preface with empty SETTINGS (RFC 9113 §3.4). The node may have closed the connection already.
             drop(stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await);
         }
         connections.push(stream);
     }
-    eventually("most of them are closed", SOON, async || {
+    eventually("most connections are closed", SOON, async || {
         let open = connections.iter().filter(|stream| is_open(stream)).count();
         if open <= PREAUTH_CONNECTIONS_MAX { Ok(()) } else { Err(format!("{open} are open")) }
     })
     .await;
-    // From the same address, by somebody who is known.
-    eventually("a user is heard", SOON, async || {
+    // An authenticated user connects from the same address.
+    eventually("a user's request succeeds", SOON, async || {
         let listed = fleet.cli_at(0, ["app", "list"]).await;
         if listed.code == Some(0) { Ok(()) } else { Err(listed.to_string()) }
     })
@@ -94,11 +95,11 @@ async fn clients_with_wrong_credentials_get_an_error_that_explains_the_fix() {
         "context other",
     );
 
-    // Somebody of another cluster, and one whose cluster was made anew.
+    // A user of another cluster, and a user whose cluster has been recreated.
     assert_output(
         as_user(&fleet, "eve", "app list"),
         1,
-        "needs a certificate, which an admin of the cluster can give",
+        "needs a client certificate, which a cluster admin can issue",
     );
     fleet.node_mut(other).kill();
     fleet.node_mut(other).wipe();
@@ -123,6 +124,6 @@ async fn clients_with_wrong_credentials_get_an_error_that_explains_the_fix() {
     let refused =
         old.admit(AdmitRequest { member: Some(member), ..AdmitRequest::default() }).await.unwrap_err();
     let expected =
-        "cluster fra is closed, and node old runs 0.1.0, which has no key to be known by: upgrade it first";
+        "cluster fra requires mTLS, but node old runs 0.1.0, which does not support it: upgrade it first";
     assert_eq!(refused.message(), expected);
 }

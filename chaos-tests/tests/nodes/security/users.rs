@@ -1,4 +1,4 @@
-//! What users may do, and how they become known.
+//! User enrolment and role-based authorization.
 
 use std::path::Path;
 
@@ -26,7 +26,7 @@ async fn a_user_has_the_permissions_of_the_role_and_none_after_removal() {
         0,
         "you are ann of cluster fra",
     );
-    // The same token again: somebody has copied it.
+    // Another user has copied the token and tries to reuse it.
     assert_output(
         as_user(&fleet, "eve", &format!("context add fra --token-file {file}")),
         1,
@@ -35,9 +35,9 @@ async fn a_user_has_the_permissions_of_the_role_and_none_after_removal() {
     assert_output(
         as_user(&fleet, "eve", "app list"),
         1,
-        "needs a certificate, which an admin of the cluster can give",
+        "needs a client certificate, which a cluster admin can issue",
     );
-    // One whose time is over.
+    // An expired token.
     let token =
         fleet.cli(["cluster", "user", "add", "bob", "--role", "viewer", "--ttl", "1ms"]).await.assert_exit(0);
     let expired = fleet.file("bob.token", &token.stdout);
@@ -56,7 +56,7 @@ async fn a_user_has_the_permissions_of_the_role_and_none_after_removal() {
     assert_output(
         as_user(&fleet, "ann", &format!("app apply --no-wait -f {other}")),
         1,
-        "ann may change shop-*, and not bank",
+        "ann may change shop-*, but not bank",
     );
     assert_output(
         as_user(&fleet, "ann", "node cordon n2"),
@@ -66,11 +66,11 @@ async fn a_user_has_the_permissions_of_the_role_and_none_after_removal() {
     let audit = fleet.cli(["audit"]).await.assert_exit(0).stdout;
     assert!(audit.contains("ann from 198.18.0.254: apply shop-web: done"), "{audit}");
     assert!(audit.contains("admin from 198.18.0.254: make ann deployer: done"), "{audit}");
-    // What she was refused before it came to the log is told to the leader a moment later.
+    // Requests that are denied before they reach the Raft log are reported to the leader shortly afterwards.
     for refused in
-        ["change bank: ann may change shop-*, and not bank", "set node: this needs the role operator"]
+        ["change bank: ann may change shop-*, but not bank", "set node: this needs the role operator"]
     {
-        eventually("the audit has what was refused", SOON, async || {
+        eventually("the audit log has the denied request", SOON, async || {
             let audit = fleet.cli(["audit"]).await.assert_exit(0).stdout;
             if audit.contains(&format!("ann from 198.18.0.254: {refused}")) { Ok(()) } else { Err(audit) }
         })
@@ -78,9 +78,9 @@ async fn a_user_has_the_permissions_of_the_role_and_none_after_removal() {
     }
 
     fleet.cli(["cluster", "user", "remove", "ann"]).await.assert_exit(0);
-    assert_output(as_user(&fleet, "ann", "app list"), 1, "does not know the certificate of this call");
+    assert_output(as_user(&fleet, "ann", "app list"), 1, "the client certificate is unknown");
 
-    // A program that begins with nothing but its token each time.
+    // A CI job that starts with only its token each time.
     let token = fleet
         .cli(["cluster", "user", "add", "ci", "--role", "viewer", "--uses", "2"])
         .await
@@ -92,7 +92,11 @@ async fn a_user_has_the_permissions_of_the_role_and_none_after_removal() {
     assert_output(program("ci-1"), 0, "shop-web");
     assert_output(program("ci-1"), 0, "shop-web");
     assert_output(program("ci-2"), 0, "shop-web");
-    assert_output(program("ci-3"), 1, "and with the token: the token has expired, was used or was revoked");
+    assert_output(
+        program("ci-3"),
+        1,
+        "a certificate with the token: the token has expired, was used or was revoked",
+    );
 }
 
 #[tokio::test]
@@ -104,7 +108,7 @@ async fn a_context_is_exported_to_another_machine_and_removed_there() {
     fleet.cli_at(0, ["cluster", "init", "--name", "fra"]).await.assert_exit(0);
     let file = fleet.file("fra.toml", &fleet.cli(["context", "export", "fra"]).await.assert_exit(0).stdout);
     let laptop = |arguments: &str| as_user(&fleet, "laptop", arguments);
-    assert_output(laptop(&format!("context add work -f {file}")), 0, "kept as work");
+    assert_output(laptop(&format!("context add work -f {file}")), 0, "saved as work");
     assert_output(laptop("context use work"), 0, "");
     let (_, listed) = laptop("context list");
     assert!(listed.lines().any(|line| line.contains('*') && line.contains("work")), "{listed}");
@@ -113,7 +117,7 @@ async fn a_context_is_exported_to_another_machine_and_removed_there() {
         0,
         "fra",
     );
-    assert_output(laptop("context remove work"), 0, "work is forgotten");
+    assert_output(laptop("context remove work"), 0, "removed context work");
     assert!(laptop("context use work").1.contains("there is no context `work`"));
     assert_ne!(laptop("app list").0, Some(0));
 }

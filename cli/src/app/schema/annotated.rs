@@ -1,12 +1,12 @@
 //! Parses annotated TOML such as [`flotilla_spec::REFERENCE`], whose first lines describe the notation. The JSON Schema
 //! and the reference pages of the manual are generated from the result.
 
-/// A table with its fields. Subtables follow as tables of their own.
+/// A TOML table with its fields. Subtables are separate `Table`s that follow it.
 #[derive(Debug, Default)]
 pub(crate) struct Table<'a> {
     /// Dotted path, such as `app.listen.tls`; empty for the fields before the first header.
     pub(crate) path: &'a str,
-    /// Whether the header has double brackets.
+    /// Whether the header has double brackets (an array of tables).
     pub(crate) is_list: bool,
     pub(crate) comment: &'a str,
     /// TOML that can be written in place of the table.
@@ -20,11 +20,11 @@ pub(crate) struct Field<'a> {
     /// The value as TOML text.
     pub(crate) value: &'a str,
     pub(crate) kind: Kind,
-    /// The comment, without the marker of `kind`.
+    /// The comment, without the `e.g.` or `required` marker that determines `kind`.
     pub(crate) comment: &'a str,
 }
 
-/// What the value of a field stands for.
+/// Whether a field's value in the reference is its default or only an example.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// An example; the field must be set.
@@ -68,26 +68,26 @@ pub(crate) fn parse(text: &str) -> Vec<Table<'_>> {
 }
 
 impl<'a> Table<'a> {
-    /// The path of another table whose fields this one has, from a comment such as `as upstream.tls`.
+    /// Returns the path of another table with the same fields, parsed from a comment such as `as upstream.tls`.
     pub(crate) fn same_as(&self) -> Option<String> {
         let path = self.comment.strip_prefix("as ")?.split(':').next()?;
         Some(format!("app.{}", path.trim_start_matches("app.")))
     }
 
-    /// The path of the parent, if the last segment of this table's path is a name of the user's choice.
+    /// Returns the parent's path if the last segment of this table's path is a user-defined name.
     pub(crate) fn map_parent(&self) -> Option<&'a str> {
         let (parent, _) = self.path.rsplit_once('.')?;
         matches!(parent, "app.pool" | "regions").then_some(parent)
     }
 
-    /// Whether the keys are of the user's choice, so that the fields are only examples.
+    /// Whether the table's keys are user-defined, so that its fields are only examples.
     pub(crate) fn is_map(&self) -> bool {
         matches!(self.path, "app.labels" | "app.placement.require")
     }
 }
 
 impl<'a> Field<'a> {
-    /// The other values that the comment lists, as TOML text: `"v1"` and `"v2"` of `or "v1", "v2": why`.
+    /// Returns the alternative values listed in the comment, as TOML text: `"v1"` and `"v2"` for `or "v1", "v2": why`.
     pub(crate) fn alternatives(&self) -> Vec<&'a str> {
         let list = self.comment.strip_prefix("or ").or_else(|| Some(self.comment.split_once("; or ")?.1));
         let (mut rest, mut values) = (list, Vec::new());

@@ -1,6 +1,6 @@
 //! The JSON Schema (draft 7) of a spec file, for completion in editors.
 //!
-//! It has the names, types and defaults of the documented forms. Ranges and rules between fields are left to
+//! The schema has the names, types and defaults of the documented forms. Ranges and cross-field rules are left to
 //! `flotilla app validate`.
 
 use flotilla_spec::{REFERENCE, parse_duration, parse_size};
@@ -52,7 +52,7 @@ fn definition(table: &Table<'_>, tables: &[Table<'_>]) -> Value {
     }
 }
 
-/// The properties for the tables directly below `parent`.
+/// Returns the schema properties for the tables directly below `parent`.
 fn subtables(parent: &str, tables: &[Table<'_>]) -> Map<String, Value> {
     let mut properties = Map::new();
     for table in tables.iter().filter(|table| !table.path.is_empty()) {
@@ -65,7 +65,7 @@ fn subtables(parent: &str, tables: &[Table<'_>]) -> Map<String, Value> {
         let mut schema = match (table.is_list, table.map_parent()) {
             (true, _) => json!({ "type": "array", "items": target }),
             (false, Some(_)) => json!({ "type": "object", "additionalProperties": target }),
-            // Draft 7 ignores a description beside `$ref`.
+            // Draft 7 ignores a description next to `$ref`.
             (false, None) => json!({ "allOf": [target] }),
         };
         schema["description"] = table.comment.into();
@@ -94,8 +94,8 @@ fn property(field: &Field<'_>) -> Value {
     schema
 }
 
-/// The schema for values like those that are shown. Alternatives are a complete list, unless one of them is a number
-/// or a pattern such as `"header:NAME"`.
+/// Infers a schema from example values. The alternatives are treated as exhaustive, unless one of them is a number or a
+/// pattern such as `"header:NAME"`.
 fn value_schema(examples: &[Value], alternatives: &[Value]) -> Value {
     let all: Vec<&Value> = examples.iter().chain(alternatives).collect();
     let is_word = |value: &&Value| value.as_str().is_some_and(|word| !word.contains([':', '%']));
@@ -107,7 +107,7 @@ fn value_schema(examples: &[Value], alternatives: &[Value]) -> Value {
     types.dedup();
     let has_unit = |text: &str| parse_duration(text).is_ok() || parse_size(text).is_ok();
     match examples.first().and_then(Value::as_str) {
-        // Zero needs no unit, and so no quotes.
+        // Zero needs no unit, so it may be written without quotes.
         Some(text) if has_unit(text) => json!({ "anyOf": [{ "type": "string" }, { "const": 0 }] }),
         _ if alternatives.is_empty() => json!({ "type": types }),
         _ => json!({ "type": types, "examples": all }),
@@ -128,6 +128,6 @@ fn type_of(value: &Value) -> &'static str {
 
 fn from_toml(text: &str) -> Value {
     let mut document: Value =
-        toml::from_str(&format!("value = {text}")).expect("the spec crate tests that its reference is TOML");
+        toml::from_str(&format!("value = {text}")).expect("the spec reference is tested to be valid TOML");
     document["value"].take()
 }

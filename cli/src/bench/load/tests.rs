@@ -1,4 +1,4 @@
-//! Runs loads against real sockets, with servers that behave and servers that do not.
+//! Runs loads over real sockets against well-behaved and misbehaving servers.
 
 use std::{future::Future, net::SocketAddr};
 
@@ -40,7 +40,7 @@ async fn echo(mut stream: TcpStream, _: usize) {
     drop(tokio::io::copy(&mut reader, &mut writer).await);
 }
 
-/// Answers `whoami` and echoes every other line, as the demo targets do.
+/// Responds to `whoami` with `name` and echoes every other line, as the demo targets do.
 async fn named_echo(stream: TcpStream, name: String) {
     let mut stream = BufReader::new(stream);
     let mut line = String::new();
@@ -83,7 +83,7 @@ fn error_counts(stats: &LoadStats) -> Vec<(ErrorClass, u64)> {
 async fn a_large_payload_is_echoed_completely_on_reused_connections() {
     for host in ["127.0.0.1", "::1"] {
         let (address, _server) = serve(host, echo).await;
-        // Larger than any socket buffer: it only comes back when both directions move at once.
+        // Larger than any socket buffer: the echo completes only if sending and receiving run concurrently.
         let stats = run_load(Load { connections: 1, exchanges: Some(2), ..tcp(address, 24_000_000) }).await;
         assert_eq!((stats.succeeded, stats.failed()), (2, 0), "{:?}", stats.errors);
         assert_eq!((stats.connect_latency.count(), stats.exchange_latency.count()), (1, 2));
@@ -134,7 +134,7 @@ async fn without_a_payload_the_whoami_request_is_the_exchange() {
 
 #[tokio::test]
 async fn the_load_continues_after_errors_and_classifies_them() {
-    // By turns: reset in the middle, end in the middle, another text, and an echo.
+    // Cycles through: a reset, a truncated echo, a wrong echo, and a correct echo.
     let (address, _server) = serve("127.0.0.1", |mut stream, number| async move {
         let mut request = [0; 64];
         stream.read_exact(&mut request).await.unwrap();
@@ -162,7 +162,7 @@ async fn the_load_continues_after_errors_and_classifies_them() {
 async fn a_closed_port_counts_as_connection_refused() {
     let (address, server) = serve("127.0.0.1", echo).await;
     drop(server);
-    // The task that owned the socket ends at its next turn.
+    // The aborted task drops the listener the next time the runtime schedules it.
     while TcpStream::connect(address).await.is_ok() {
         tokio::task::yield_now().await;
     }
@@ -183,10 +183,10 @@ async fn a_server_that_stalls_is_a_timeout_and_the_next_exchange_has_a_new_conne
     let timeout = Duration::from_millis(200);
     let stats = run_load(Load { connections: 1, exchanges: Some(3), timeout, ..tcp(address, 64) }).await;
     assert_eq!((stats.succeeded, error_counts(&stats)), (2, vec![(ErrorClass::Timeout, 1)]));
-    assert_eq!(stats.errors[&ErrorClass::Timeout].example, "no answer within 200ms");
+    assert_eq!(stats.errors[&ErrorClass::Timeout].example, "no response within 200ms");
 }
 
-/// Reads requests on one connection and sends the next of `answers` to each.
+/// Reads requests on one connection and replies to each with the next of `responses`.
 async fn serve_http(stream: TcpStream, responses: &[String]) {
     let mut stream = BufReader::new(stream);
     for response in responses {

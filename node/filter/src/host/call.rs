@@ -12,7 +12,7 @@ use crate::{
     state::{Call, CallProtocol, HostState, HttpContext, PendingCall},
 };
 
-/// Most calls that one instance may have in progress. Further ones fail, as at Envoy's default circuit breaker.
+/// Maximum number of calls in flight per instance. Further calls fail, as with Envoy's default circuit breaker.
 const CALLS_MAX: usize = 1024;
 
 pub(super) fn link<S: HttpContext>(linker: &mut Linker<HostState<S>>) -> wasmtime::Result<()> {
@@ -65,7 +65,7 @@ fn enqueue<S: HttpContext>(
     Ok(())
 }
 
-/// Brings the headers of an HTTP call into the form of [`Call::fields`]. `None`: a required one is missing.
+/// Normalizes the headers of an HTTP call for [`Call::fields`]. Returns `None` if a required pseudo-header is missing.
 fn normalize(mut headers: Pairs) -> Option<Pairs> {
     for (name, _) in &mut headers {
         name.make_ascii_lowercase();
@@ -77,7 +77,7 @@ fn normalize(mut headers: Pairs) -> Option<Pairs> {
     (has(b":method") && has(b":path") && has(b":authority")).then_some(headers)
 }
 
-#[expect(clippy::too_many_arguments, reason = "the ABI has them")]
+#[expect(clippy::too_many_arguments, reason = "the ABI defines the signature")]
 fn http_call<S: HttpContext>(
     mut caller: Host<'_, S>,
     pool: i32,
@@ -103,7 +103,7 @@ fn http_call<S: HttpContext>(
     to_status_code(call())
 }
 
-#[expect(clippy::too_many_arguments, reason = "the ABI has them")]
+#[expect(clippy::too_many_arguments, reason = "the ABI defines the signature")]
 fn grpc_call<S: HttpContext>(
     mut caller: Host<'_, S>,
     upstream: i32,
@@ -135,7 +135,7 @@ fn grpc_call<S: HttpContext>(
     to_status_code(call())
 }
 
-/// Discards the response of a gRPC call. A call that was sent already runs to its end.
+/// Discards the response of a gRPC call. A call that was already sent still runs to completion.
 fn grpc_cancel<S: HttpContext>(mut caller: Host<'_, S>, id: i32) -> i32 {
     let (state, id) = (caller.data_mut(), id.cast_unsigned());
     if state.pending_calls.get(&id).is_none_or(|call| call.protocol != CallProtocol::Grpc) {

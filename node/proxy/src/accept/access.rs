@@ -1,4 +1,4 @@
-//! Lists of networks that client addresses are checked against, compiled for fast lookup.
+//! IP allow and deny lists, compiled for fast lookup of client addresses.
 //!
 //! Pure. A lookup is a binary search, so a long list costs hardly more than a short one.
 
@@ -6,8 +6,8 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-/// A set of addresses, as disjoint ascending ranges of 128-bit numbers. An IPv4 address counts as its IPv4-mapped IPv6
-/// address, so a client is the same on a dual-stack socket and on an IPv4 socket.
+/// A set of IP addresses, stored as disjoint ascending ranges of 128-bit numbers. IPv4 addresses are stored as
+/// IPv4-mapped IPv6 addresses, so a client matches the same way on a dual-stack socket and on an IPv4 socket.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Networks(Vec<(u128, u128)>);
 
@@ -46,8 +46,8 @@ fn to_u128(ip: IpAddr) -> u128 {
     }
 }
 
-/// Rules for client addresses of an app. A match in `deny` always wins; a non-empty allow list keeps out everybody
-/// else.
+/// An app's allow and deny lists of client addresses. A match in `deny` always wins; a non-empty allow list rejects
+/// every address that it does not contain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct IpAccessList {
     allow: Option<Networks>,
@@ -55,7 +55,7 @@ pub(crate) struct IpAccessList {
 }
 
 impl IpAccessList {
-    /// Compiles the rules; `None` if everybody may connect.
+    /// Compiles the rules; `None` if both lists are empty.
     pub(crate) fn new(allow: &[IpNet], deny: &[IpNet]) -> Option<IpAccessList> {
         if allow.is_empty() && deny.is_empty() {
             return None;

@@ -1,4 +1,4 @@
-//! Address of an endpoint: an IP address with a port, or a socket file of this machine.
+//! Address of an endpoint: an IP address with a port, or a Unix socket path.
 
 use std::{
     fmt,
@@ -9,7 +9,7 @@ use std::{
 
 use socket2::SockAddr;
 
-/// Prefix of a target that is a socket file.
+/// Prefix of a target that is a Unix socket.
 const UNIX_PREFIX: &str = "unix:";
 
 /// Address of an endpoint. Cloning is cheap: neither kind allocates.
@@ -17,7 +17,7 @@ const UNIX_PREFIX: &str = "unix:";
 pub enum Address {
     /// An IP address and a port.
     Inet(SocketAddr),
-    /// Absolute path of a socket file.
+    /// Absolute path of a Unix socket.
     Unix(Arc<Path>),
 }
 
@@ -30,7 +30,7 @@ impl Address {
         is_valid.then(|| Address::Unix(path.into()))
     }
 
-    /// Returns the IP address and port; `None` for a socket file.
+    /// Returns the IP address and port; `None` for a Unix socket.
     pub fn inet(&self) -> Option<SocketAddr> {
         match self {
             Address::Inet(address) => Some(*address),
@@ -39,7 +39,7 @@ impl Address {
     }
 }
 
-/// Whether a target, as the user wrote it, is a socket file.
+/// Whether a configured target address refers to a Unix socket.
 pub(crate) fn is_unix_socket(target: &str) -> bool {
     target.starts_with(UNIX_PREFIX)
 }

@@ -17,31 +17,31 @@ use arc_swap::ArcSwap;
 
 /// Number of locks over the source table. With so many, two workers rarely need the same one.
 const SHARDS: usize = 64;
-/// Shortest time between two warnings that an address has too many connections, in milliseconds. Mostly there is a
-/// single such address, and it keeps trying.
+/// Minimum time between two warnings about the per-source limit, in milliseconds. Usually a single address hits the
+/// limit, and it keeps retrying.
 const WARN_INTERVAL_MILLIS: u64 = 60_000;
 
-/// The open connections of the process and their limits. A limit of 0 is no limit.
+/// Counts the open connections of the process and enforces the total and per-source limits. 0 = no limit.
 pub(crate) struct Admission {
     max: usize,
     max_per_source: usize,
-    /// Number of open connections from which on the limit per source applies.
+    /// Number of open connections above which the per-source limit applies; 0 = always.
     source_limit_threshold: usize,
     open: AtomicUsize,
     sources: Arc<SourceCounts>,
-    /// Addresses of load balancers, each of which stands for many clients.
+    /// Addresses of load balancers. Each carries many clients, so the per-source limit does not apply to it.
     balancers: ArcSwap<BTreeSet<IpAddr>>,
-    /// When the last warning about the limit per source was logged, in milliseconds; 0 = never.
+    /// When the last warning about the per-source limit was logged, in milliseconds; 0 = never.
     last_warning_millis: AtomicU64,
 }
 
-/// The ticket of one admitted connection. Dropping it makes room for another.
+/// Permit for one connection under the node's limits. Dropping it releases the permit.
 pub(crate) struct ConnectionPermit {
     admission: Arc<Admission>,
     source: Option<SourcePermit>,
 }
 
-/// The limit that a connection has met.
+/// The connection limit that rejected a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LimitReached {
     Node,
@@ -61,7 +61,7 @@ impl Admission {
         }
     }
 
-    /// Replaces the addresses of the load balancers, which are not counted as one client each.
+    /// Replaces the addresses of the load balancers, which are exempt from the per-source limit.
     pub(crate) fn set_balancers(&self, addresses: impl IntoIterator<Item = IpAddr>) {
         let balancers: BTreeSet<IpAddr> = addresses.into_iter().map(|ip| ip.to_canonical()).collect();
         if **self.balancers.load() != balancers {
@@ -74,15 +74,15 @@ impl Admission {
         !balancers.is_empty() && balancers.contains(&ip.to_canonical())
     }
 
-    /// Whether a warning may be logged again; if so, the time is noted. `now` is in milliseconds of any worker's clock,
-    /// as all clocks started together.
+    /// Whether another per-source limit warning may be logged; if so, records the time. `now` is in milliseconds on any
+    /// worker's clock, as all clocks start together.
     pub(crate) fn may_warn(&self, now: u64) -> bool {
         let last = self.last_warning_millis.load(Relaxed);
         let is_due = last == 0 || now >= last.saturating_add(WARN_INTERVAL_MILLIS);
         is_due && self.last_warning_millis.compare_exchange(last, now.max(1), Relaxed, Relaxed).is_ok()
     }
 
-    /// Returns how many connections this address may have now; 0 = no limit.
+    /// Returns the connection limit that currently applies to this address; 0 = no limit.
     fn source_limit(&self, source: IpAddr) -> usize {
         let is_below_threshold =
             self.open_connections() <= self.source_limit_threshold && self.source_limit_threshold > 0;
@@ -99,7 +99,7 @@ impl Admission {
         Ok(permit)
     }
 
-    /// Admits a connection whose client is not known yet.
+    /// Admits a connection whose client address is not known yet. Checks only the node's total limit.
     pub(crate) fn admit_without_source(self: &Arc<Self>) -> Result<ConnectionPermit, LimitReached> {
         if try_increment(&self.open, self.max) {
             Ok(ConnectionPermit { admission: Arc::clone(self), source: None })
@@ -110,7 +110,7 @@ impl Admission {
 }
 
 impl ConnectionPermit {
-    /// Counts the connection for its client, once that is known.
+    /// Counts the connection against the per-source limit, once the client address is known.
     pub(crate) fn assign_source(&mut self, source: IpAddr) -> Result<(), LimitReached> {
         let max = self.admission.source_limit(source);
         self.source = Some(self.admission.sources.try_acquire(source, max).ok_or(LimitReached::Source)?);
@@ -128,13 +128,13 @@ impl Drop for ConnectionPermit {
     }
 }
 
-/// Numbers of open connections by client address.
+/// Number of open connections per client address.
 pub(crate) struct SourceCounts {
     hasher: RandomState,
     shards: Vec<Mutex<HashMap<IpAddr, usize>>>,
 }
 
-/// One connection of a source. Dropping it makes room for another.
+/// Permit for one connection under a per-source limit. Dropping it releases the permit.
 pub(crate) struct SourcePermit {
     sources: Arc<SourceCounts>,
     source: IpAddr,
@@ -147,7 +147,7 @@ impl Default for SourceCounts {
 }
 
 impl SourceCounts {
-    /// Counts a connection; `None` if the source has `max` connections already. 0 = no limit.
+    /// Acquires a permit; `None` if the source already has `max` connections. 0 = no limit.
     pub(crate) fn try_acquire(self: &Arc<Self>, source: IpAddr, max: usize) -> Option<SourcePermit> {
         // A client that reaches a dual-stack socket over IPv4 is the same source as on an IPv4 socket.
         let source = source.to_canonical();
@@ -161,7 +161,7 @@ impl SourceCounts {
 
     fn with_count<T>(&self, source: IpAddr, change: impl FnOnce(&mut usize) -> T) -> T {
         let shard =
-            usize::try_from(self.hasher.hash_one(source) % SHARDS as u64).expect("a shard number is small");
+            usize::try_from(self.hasher.hash_one(source) % SHARDS as u64).expect("shard index fits in usize");
         let mut sources = self.shards[shard].lock().unwrap_or_else(PoisonError::into_inner);
         let count = sources.entry(source).or_insert(0);
         let result = change(count);
@@ -192,11 +192,11 @@ fn try_increment(count: &AtomicUsize, max: usize) -> bool {
 #[derive(Debug, Default)]
 pub(crate) struct ConnectionLimit(AtomicUsize);
 
-/// The ticket of one connection that has passed a [`ConnectionLimit`]. Dropping it makes room for another.
+/// Permit for one connection under a [`ConnectionLimit`]. Dropping it releases the permit.
 pub(crate) struct Permit(Arc<ConnectionLimit>);
 
 impl ConnectionLimit {
-    /// Counts a connection; `None` if `max` connections are open. 0 = no limit.
+    /// Acquires a permit; `None` if `max` connections are already open. 0 = no limit.
     pub(crate) fn try_acquire(self: &Arc<Self>, max: usize) -> Option<Permit> {
         try_increment(&self.0, max).then(|| Permit(Arc::clone(self)))
     }

@@ -1,39 +1,38 @@
-//! Reads the server name that a TLS client asks for, without taking part in the handshake.
+//! Extracts the server name (SNI) from a TLS ClientHello, without taking part in the handshake.
 //!
-//! Pure, and limited in size. A client sends its hello unencrypted (RFC 8446 §4.1.2, RFC 6066 §3), possibly in several
-//! records. Only what routing needs is checked here; the endpoint checks all of it.
+//! Pure, and bounded in size. The ClientHello is sent unencrypted (RFC 8446 §4.1.2, RFC 6066 §3), possibly in several
+//! records. Only the parts that routing needs are validated here; the TLS server validates the rest.
 
-/// Number of bytes after which reading is given up. A hello with the large keys of post-quantum exchanges is below 2
-/// KiB.
+/// Maximum number of bytes read for a ClientHello. Even with large post-quantum key shares, a ClientHello is below 2 KiB.
 pub(crate) const HELLO_BYTES_MAX: usize = 16 * 1024;
 
 const HANDSHAKE: u8 = 22;
 const CLIENT_HELLO: u8 = 1;
 const SERVER_NAME: u16 = 0;
 const HOST_NAME: u8 = 0;
-/// Largest content of a plaintext record, in bytes (RFC 8446 §5.1).
+/// Maximum payload of a plaintext TLS record, in bytes (RFC 8446 §5.1).
 const RECORD_BYTES_MAX: usize = 1 << 14;
 
-/// Result of reading the bytes that have arrived.
+/// Result of parsing the bytes received so far as a ClientHello.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum PeekResult {
-    /// The hello is not complete yet.
+    /// The ClientHello is not complete yet.
     Incomplete,
-    /// The hello is complete. It asks for this server name, in lower case, or for none.
+    /// The ClientHello is complete. Holds its server name (SNI) in lower case, if it has one.
     Complete(Option<String>),
 }
 
-/// The bytes are not the beginning of a TLS session, or the hello is longer than any honest one.
+/// The bytes are not a valid TLS ClientHello, or the ClientHello exceeds the size limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("no TLS client hello")]
+#[error("not a valid TLS ClientHello")]
 pub(crate) struct InvalidHello;
 
-/// Reads the hello from all bytes that a client has sent so far.
+/// Parses the ClientHello from all bytes that a client has sent so far.
 pub(crate) fn peek(bytes: &[u8]) -> Result<PeekResult, InvalidHello> {
     let mut message = Vec::new();
     let mut rest = bytes;
     loop {
-        // Each byte is checked as soon as it is there, so that nothing waits for a client that speaks another protocol.
+        // Check each byte as soon as it arrives, so that a client that speaks another protocol is detected immediately.
         if rest.first().is_some_and(|kind| *kind != HANDSHAKE) || rest.get(1).is_some_and(|major| *major != 3)
         {
             return Err(InvalidHello);
@@ -53,7 +52,7 @@ pub(crate) fn peek(bytes: &[u8]) -> Result<PeekResult, InvalidHello> {
     }
 }
 
-/// Reads the hello from the bytes of handshake messages, which QUIC carries without records (RFC 9001 §4.1.3).
+/// Parses the ClientHello from raw handshake messages, which QUIC carries without TLS records (RFC 9001 §4.1.3).
 pub(crate) fn peek_message(message: &[u8]) -> Result<PeekResult, InvalidHello> {
     match *message {
         [kind, ..] if kind != CLIENT_HELLO => Err(InvalidHello),
@@ -75,7 +74,7 @@ fn incomplete(bytes: &[u8]) -> Result<PeekResult, InvalidHello> {
     if bytes.len() < HELLO_BYTES_MAX { Ok(PeekResult::Incomplete) } else { Err(InvalidHello) }
 }
 
-/// Returns the server name of a complete hello. The outer `None` means that the lengths inside do not fit.
+/// Returns the server name of a complete ClientHello. The outer `None` means that the message is malformed.
 fn parse_hello(hello: &[u8]) -> Option<Option<String>> {
     let mut hello = Reader(hello);
     hello.take(2 + 32)?;
@@ -124,13 +123,13 @@ impl<'a> Reader<'a> {
         Some(u16::from_be_bytes([bytes[0], bytes[1]]))
     }
 
-    /// Reads a value that is preceded by its length in two bytes.
+    /// Reads a vector with a two-byte length prefix.
     fn read_vec16(&mut self) -> Option<&'a [u8]> {
         let length = self.read_u16()?;
         self.take(usize::from(length))
     }
 
-    /// Reads a value that is preceded by its length in one byte.
+    /// Reads a vector with a one-byte length prefix.
     fn read_vec8(&mut self) -> Option<&'a [u8]> {
         let length = self.take(1)?[0];
         self.take(usize::from(length))
@@ -146,7 +145,7 @@ mod tests {
 
     use super::*;
 
-    /// The first bytes that a real client sends.
+    /// Returns the ClientHello that a rustls client sends for `name`.
     fn hello(name: &str) -> Vec<u8> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = ClientConfig::builder_with_provider(provider)
@@ -161,7 +160,7 @@ mod tests {
         bytes
     }
 
-    /// Splits the same hello into records of at most `n` bytes.
+    /// Splits a ClientHello into records of at most `n` bytes.
     fn fragmented(hello: &[u8], n: usize) -> Vec<u8> {
         let mut bytes = Vec::new();
         for part in hello[5..].chunks(n) {

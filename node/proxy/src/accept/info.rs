@@ -1,4 +1,4 @@
-//! What is kept about a client connection so that filters can read it as properties.
+//! Details of a client connection that WebAssembly filters can read as properties.
 
 use std::{
     hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
@@ -21,7 +21,8 @@ pub(crate) struct ConnectionInfo {
 }
 
 impl DownstreamInfo {
-    /// Records a connection. `local_address` reads the socket's address, and is called only on a wildcard listener.
+    /// Builds the connection details for filters. `local_address` reads the socket's address, and is called only on a
+    /// wildcard listener.
     pub(crate) fn connection_info(
         &self,
         listener: &ListenerState,
@@ -39,10 +40,11 @@ impl DownstreamInfo {
 }
 
 impl ConnectionInfo {
-    /// Describes a plain connection that is older than the first filter of its app, from the listener and the client.
+    /// Builds the details of a plaintext connection that was accepted before its app had any filter, from the listener
+    /// and the peer address.
     pub(crate) fn fallback(listener: &ListenerState, peer: SocketAddr) -> ConnectionInfo {
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one((listener.id, peer));
-        // Above all counted ids, and positive for filters that read a signed number.
+        // Larger than every sequential id, and positive for filters that read a signed number.
         ConnectionInfo {
             id: hash >> 2 | 1 << 62,
             local: SocketAddr::new(listener.address, listener.port),

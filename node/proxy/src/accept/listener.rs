@@ -1,7 +1,7 @@
 //! The accept loops of one worker. Each connection is accepted first, and its generation chosen afterwards.
 //!
-//! A loop owns nothing but a duplicate of its socket. If its task dies, only the loop is started again; the port, its
-//! backlog and every session go on.
+//! An accept loop owns only a duplicate of its socket. If its task dies, only the loop is restarted; the port, its
+//! backlog and all sessions are unaffected.
 
 use std::{
     collections::HashMap,
@@ -35,17 +35,17 @@ use crate::{
     worker::Worker,
 };
 
-/// Number of connections accepted in one go before other tasks get their turn.
+/// Number of connections accepted in one poll before yielding to other tasks.
 const ACCEPT_BATCH: usize = 64;
-/// Number of connections with a single request after which a port has the kernel wait for requests.
+/// Number of single-request connections after which a port enables `TCP_DEFER_ACCEPT`.
 const DEFER_ACCEPT_THRESHOLD: u16 = 1000;
-/// Pause after an accept that failed for lack of descriptors or memory: trying again at once would spin.
+/// Delay after an accept that failed for lack of file descriptors or memory. Retrying immediately would spin.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
-/// A listening socket whose connections the runtime does not know yet.
+/// A listening socket whose accepted connections are not registered with the runtime automatically.
 type Listener = AsyncFd<std::net::TcpListener>;
 
-/// The accept loops of one worker, by slot id.
+/// The accept loops of one worker, by listener id.
 pub(crate) struct Listeners {
     worker: Rc<Worker>,
     ports: HashMap<u64, AcceptLoop>,
@@ -55,18 +55,18 @@ pub(crate) struct Listeners {
 
 struct AcceptLoop {
     port: Rc<LocalPort>,
-    /// The sockets of all workers; the control side decides how long they live.
+    /// The sockets of all workers. The proxy's control state decides how long they live.
     sockets: Arc<PortSockets>,
     close: CancellationToken,
-    /// Asks the sessions of a closing UDP port to end.
+    /// Cancelled to end the remaining sessions of a closing UDP port.
     abort_sessions: CancellationToken,
     done: Option<oneshot::Sender<()>>,
-    /// What carries the connections of a port with HTTP/3.
+    /// The QUIC endpoint, on an HTTP/3 port.
     quic: Option<Rc<quic::Endpoint>>,
 }
 
 impl AcceptLoop {
-    /// Returns the endpoint, which is made once: a task that is started again finds its connections there.
+    /// Returns the QUIC endpoint. It is created only once, so that a restarted accept task keeps its connections.
     fn endpoint(&mut self, worker: &Worker) -> io::Result<Rc<quic::Endpoint>> {
         if let Some(existing) = self.quic.as_ref().filter(|existing| existing.is_open()) {
             return Ok(Rc::clone(existing));
@@ -93,7 +93,7 @@ impl Listeners {
         self.spawn(id);
     }
 
-    /// Closes an accept loop. `done` is answered once this worker holds nothing of the socket any more.
+    /// Closes an accept loop. `done` is signalled once this worker has released the socket.
     pub(crate) fn close(&mut self, listener_id: u64, done: oneshot::Sender<()>) {
         if let Some(accept_loop) = self.ports.get_mut(&listener_id) {
             accept_loop.done = Some(done);
@@ -125,7 +125,7 @@ impl Listeners {
         }
     }
 
-    /// Waits for an accept task to end, and starts it again unless it was asked to end. Cancel-safe.
+    /// Waits for an accept task to exit, and restarts it unless its port is closing. Cancel-safe.
     pub(crate) async fn supervise(&mut self) {
         let (id, died) = match self.tasks.join_next_with_id().await {
             Some(Ok((id, ()))) => (id, false),
@@ -136,10 +136,10 @@ impl Listeners {
         let Some(listener_id) = self.by_task.remove(&id) else { return };
         let Some(accept_loop) = self.ports.get(&listener_id) else { return };
         if accept_loop.close.is_cancelled() {
-            let accept_loop = self.ports.remove(&listener_id).expect("it was there a line ago");
+            let accept_loop = self.ports.remove(&listener_id).expect("the entry was just looked up");
             drop(accept_loop.sockets);
             if let Some(done) = accept_loop.done {
-                // Nothing waits for the answer when the whole proxy shuts down.
+                // The receiver is gone when the whole proxy shuts down.
                 let _ignored = done.send(());
             }
             return;
@@ -152,7 +152,7 @@ impl Listeners {
 
     fn report_restart(&self, listener: &ListenerState) {
         self.worker.shared.listener_restarts.fetch_add(1, Relaxed);
-        tracing::error!(address = %listener.address, port = listener.port, "listener died, starting it again");
+        tracing::error!(address = %listener.address, port = listener.port, "listener died, restarting it");
         if let Some(bindings) = listener.bindings.load().as_ref() {
             metrics::listener_restarted(&bindings.first.app);
         }
@@ -191,18 +191,19 @@ impl Listeners {
     }
 }
 
-/// Waits before the next attempt: there are no free descriptors. A task that ends is started again.
+/// Logs the error and backs off, typically because file descriptors are exhausted. The task is restarted when it exits.
 async fn back_off_after_socket_error(port: &LocalPort, error: &io::Error) {
-    tracing::error!(port = port.listener.port, %error, "duplicate the listening socket");
+    tracing::error!(port = port.listener.port, %error, "failed to duplicate the listening socket");
     tokio::time::sleep(ACCEPT_BACKOFF).await;
 }
 
 #[cfg(target_os = "linux")]
 impl Listeners {
-    /// Whether datagrams are passed on at the port as they are. An app cannot change that while the port is open.
+    /// Whether the port proxies plain UDP rather than HTTP/3. An app cannot change that while the port is open.
     fn is_udp(&self, listener_id: u64) -> bool {
         let port = self.ports.get(&listener_id).map(|accept_loop| &accept_loop.port);
-        // A look makes this worker's state of the app, which an app on a TCP port gets only with its first client.
+        // Check the transport first: the lookup creates this worker's state for the app, which on a TCP port is
+        // deferred until the first client.
         let first = port
             .filter(|port| port.listener.transport == TransportProtocol::Udp)
             .and_then(|port| port.first());
@@ -230,10 +231,10 @@ impl Listeners {
 }
 
 fn register_listener(socket: std::net::TcpListener) -> io::Result<Listener> {
-    // SAFETY: the socket owns its descriptor, and it stays the same one.
+    // SAFETY: the socket owns its file descriptor, and the descriptor never changes.
     #[expect(
         unsafe_code,
-        reason = "the standard library says who owns a descriptor, but not that it never changes"
+        reason = "the standard library guarantees who owns a descriptor, but not that it never changes"
     )]
     let registered = unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE) };
     Ok(registered?)
@@ -247,7 +248,7 @@ async fn accept(
     close: CancellationToken,
 ) {
     loop {
-        // Both are cancel-safe: a connection is handed on inside the poll that accepted it.
+        // Both arms are cancel-safe: a connection is dispatched within the poll that accepted it.
         tokio::select! {
             biased;
             () = close.cancelled() => {
@@ -258,7 +259,7 @@ async fn accept(
                 if is_connection_error(&error) {
                     continue;
                 }
-                tracing::warn!(port = port.listener.port, %error, "accept");
+                tracing::warn!(port = port.listener.port, %error, "failed to accept a connection");
                 tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         }
@@ -285,7 +286,7 @@ async fn accept_until_error(
             match acceptable.try_io(|listener| accept_one(listener.get_ref())) {
                 Ok(Ok((stream, peer))) => spawn_connection(worker, port, sockets, stream, peer),
                 Ok(Err(error)) => return Poll::Ready(error),
-                // There are no more; the next round waits for them.
+                // The backlog is empty; the next iteration waits for readiness.
                 Err(_would_block) => {}
             }
         }
@@ -295,9 +296,9 @@ async fn accept_until_error(
     .await
 }
 
-/// Accepts what is left in the backlog of a closing port: those clients were told that they are connected.
+/// Accepts the connections left in the backlog of a closing port, whose TCP handshake has already completed.
 fn drain_backlog(worker: &Rc<Worker>, port: &Rc<LocalPort>, sockets: &PortSockets, listener: Listener) {
-    // The kernel is asked directly, because the runtime may not know about the last arrivals yet.
+    // Call accept directly, because the runtime may not have seen the latest readiness event yet.
     let listener = listener.into_inner();
     loop {
         match accept_one(&listener) {
@@ -308,13 +309,13 @@ fn drain_backlog(worker: &Rc<Worker>, port: &Rc<LocalPort>, sockets: &PortSocket
     }
 }
 
-/// Accepts a connection that does not block.
+/// Accepts one connection, in non-blocking mode.
 #[cfg(target_os = "linux")]
 fn accept_one(listener: &std::net::TcpListener) -> io::Result<(std::net::TcpStream, SocketAddr)> {
     use rustix::net::{SocketFlags, acceptfrom_with};
     let (stream, peer) = acceptfrom_with(listener, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK)?;
     let peer = peer.and_then(|peer| SocketAddr::try_from(peer).ok());
-    // Only a connection that is gone by now has no address.
+    // The address is missing only if the connection has already been aborted.
     Ok((stream.into(), peer.ok_or(io::ErrorKind::ConnectionAborted)?))
 }
 
@@ -325,8 +326,8 @@ fn accept_one(listener: &std::net::TcpListener) -> io::Result<(std::net::TcpStre
     Ok((stream, peer))
 }
 
-/// Whether the error is about a connection that ended before it was accepted (accept(2)), so that the next accept may
-/// succeed.
+/// Whether the error concerns only one connection that ended before it was accepted (accept(2)), so that the next
+/// accept may succeed.
 fn is_connection_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionReset, Interrupted, PermissionDenied};
     matches!(error.kind(), ConnectionAborted | ConnectionReset | Interrupted | PermissionDenied)
@@ -343,15 +344,15 @@ fn spawn_connection(
     let register = |stream| match TcpStream::from_std(stream) {
         Ok(stream) => Some(stream),
         Err(error) => {
-            tracing::warn!(port = port.listener.port, %error, "register a connection");
+            tracing::warn!(port = port.listener.port, %error, "failed to register a connection with the runtime");
             None
         }
     };
     let exclusive = port.exclusive();
     let is_shared = exclusive.is_none();
     let Some(binding) = exclusive.or_else(|| port.first()) else {
-        // A port listens only once a generation serves it, and closes before that is taken away.
-        tracing::error!(port = port.listener.port, "a listening port serves nothing");
+        // A port starts listening only once a generation serves it, and closes before the last one is removed.
+        tracing::error!(port = port.listener.port, "no app serves this listening port");
         return;
     };
     let split_key = listener_filters::peer_split_key(worker, peer);

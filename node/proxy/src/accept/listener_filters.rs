@@ -1,7 +1,8 @@
-//! The steps between accept and the protocol: who may come in, who the client really is, and TLS.
+//! Listener filters: the steps between accept and the application protocol. They are the PROXY header, admission
+//! control, and TLS termination or SNI inspection.
 //!
 //! A listener that needs none of these steps pays one comparison per connection. Every wait here has a deadline, and a
-//! connection that waits keeps its ticket like every other one.
+//! waiting connection holds its permit like any other.
 
 use std::{net::SocketAddr, pin::Pin, rc::Rc, sync::Arc};
 
@@ -34,19 +35,19 @@ use client_addr::identify_client;
 pub(crate) use handshake::AdmissionState;
 use handshake::{Negotiated, PeekError, PeekedHello, accept_tls, peek_server_name, send_unrecognized_name};
 
-/// Work that a port does before the protocol begins. A port that needs none of it has no `ListenerFilters`.
+/// The steps that a port runs before the application protocol starts. A port that needs none has no `ListenerFilters`.
 pub(crate) struct ListenerFilters {
     pub(crate) tls: Option<Arc<Tls>>,
     proxy_protocol: ProxyProtocol,
-    /// Proxies that are trusted to name their clients, in a PROXY header or in the fields of a request.
+    /// Proxies that are trusted to report the client address, in a PROXY header or in request headers.
     pub(crate) trusted_proxies: Networks,
-    /// Whether routes choose by server name, so that the hello of a client is read although TLS ends elsewhere.
+    /// Whether routes match on SNI, so that the ClientHello must be read even if the proxy does not terminate TLS.
     routes_by_sni: bool,
 }
 
 impl ListenerFilters {
-    /// Compiles the settings of a port; `None` if nothing has to be done there. `before` is the same port in other
-    /// generations of the app, whose TLS settings are used again if they are equal.
+    /// Compiles the settings of a port; `None` if it needs no listener filters. `previous` belongs to the same port in
+    /// another generation of the app; its TLS state is reused if the settings are equal.
     pub(crate) fn compile(
         port: &PortConfig,
         routes_by_sni: bool,
@@ -68,14 +69,14 @@ impl ListenerFilters {
     }
 }
 
-/// Facts about a client before the protocol begins.
+/// What is known about a downstream connection before the application protocol starts.
 #[derive(Clone, Debug)]
 pub(crate) struct DownstreamInfo {
-    /// Address of the client, as a trusted proxy named it if there is one.
+    /// Client address: the one reported by a trusted proxy if there is one, otherwise the socket's peer.
     pub(crate) peer: SocketAddr,
-    /// Address that the client connected to, as a trusted proxy named it.
+    /// Address that the client connected to, if a trusted proxy reported it.
     pub(crate) local: Option<SocketAddr>,
-    /// Further fields (TLVs) of the PROXY header.
+    /// TLVs of the PROXY header.
     pub(crate) tlvs: Bytes,
     pub(crate) tls: Option<TlsSession>,
 }
@@ -85,7 +86,7 @@ pub(crate) struct DownstreamInfo {
 pub(crate) struct TlsSession {
     pub(crate) alpn: Option<Vec<u8>>,
     pub(crate) version: Option<TlsVersion>,
-    /// Server name that the client asked for.
+    /// Server name (SNI) that the client sent.
     pub(crate) name: Option<String>,
     /// The verified client certificate, in DER.
     pub(crate) peer_certificate: Option<Arc<[u8]>>,
@@ -121,20 +122,20 @@ impl DownstreamInfo {
     }
 }
 
-/// Returns an asker about whom only the address of the connection is known.
+/// Returns the traffic split key for a connection of which only the peer address is known.
 pub(crate) fn peer_split_key(worker: &Worker, address: SocketAddr) -> SplitKey {
     let is_balancer = worker.shared.admission.is_balancer(address.ip());
     let kind = if is_balancer { AddressKind::Balancer } else { AddressKind::Peer };
     SplitKey { kind, ..SplitKey::peer(address) }
 }
 
-/// The task that serves a connection, from its first byte on.
+/// The future that serves a connection once the listener filters have run.
 type SessionFuture = Pin<Box<dyn Future<Output = ()>>>;
 
-/// Serves a connection of a port that has an [`ListenerFilters`], or that several apps share.
+/// Serves a connection on a port that has [`ListenerFilters`], or that several apps share.
 ///
-/// The steps before the session have a box of their own, which is freed before the session begins: a handshake needs
-/// several times as much memory as an idle connection.
+/// The setup future is boxed separately and freed before the session starts, because a handshake needs several times as
+/// much memory as an idle connection.
 pub(crate) async fn serve(
     worker: Rc<Worker>,
     port: Rc<LocalPort>,
@@ -149,7 +150,7 @@ pub(crate) async fn serve(
     }
 }
 
-/// Runs the steps before the protocol. `None`: the connection was refused or failed, which is counted.
+/// Runs the listener filters. `None` if the connection was rejected or failed, which is counted in the metrics.
 async fn establish(
     worker: Rc<Worker>,
     port: Rc<LocalPort>,
@@ -188,7 +189,7 @@ async fn establish(
             return None;
         }
     };
-    // There may be no edge any more: the port was shared when this connection was accepted.
+    // There may be no listener filters: the port was still shared when this connection was accepted.
     let filters = worker_config.shared.listener_filters.as_ref();
     if filters.is_some_and(|filters| filters.tls.is_some()) {
         return establish_tls(
@@ -232,9 +233,9 @@ async fn establish(
     ))
 }
 
-/// Does the same as [`establish`] on a port that several apps share, where the name that a client asks for tells the app.
-/// `serving` is that of any of the apps.
-#[allow(clippy::too_many_arguments, reason = "what serve has, and the ticket")]
+/// Like [`establish`], for a port that several apps share, where the host name or SNI selects the app. `worker_config`
+/// is the configuration of any one of those apps.
+#[allow(clippy::too_many_arguments, reason = "the arguments of serve, plus the permit")]
 async fn establish_shared(
     worker: Rc<Worker>,
     port: Rc<LocalPort>,
@@ -276,8 +277,8 @@ async fn establish_shared(
         Protocol::Tcp | Protocol::Udp => {
             let (name, buffered) = match peek_server_name(&worker, &timer, &stream).await {
                 Ok(PeekedHello { name, read: buffered }) => (name, buffered),
-                // A client that speaks another protocol, or waits to be spoken to, may be meant for the app that takes
-                // all other names.
+                // A client that speaks another protocol, or waits for the server to speak first, may be meant for the
+                // catch-all app.
                 Err(PeekError {
                     close_reason: CloseReason::ClientReset | CloseReason::Idle,
                     read: buffered,
@@ -330,7 +331,7 @@ async fn establish_tls(
     mut client: DownstreamInfo,
     admission: AdmissionState,
 ) -> Option<SessionFuture> {
-    // The hello chooses the generation: it may be a later one than at accept.
+    // The generation is chosen again after the ClientHello, so it may be newer than the one chosen at accept.
     let negotiated = accept_tls(&worker, &timer, &port, &initial, &client, stream, admission).await;
     let Negotiated { binding, worker_config, stream, tls, tls_client, guard } = negotiated?;
     client.tls = Some(tls);
@@ -346,9 +347,9 @@ async fn establish_tls(
     ))
 }
 
-/// Chooses the generation again, once a header has named the client. If two generations share the clients, the client
-/// decides and not the balancer that sent the header. A generation without an edge is not taken: it would count the
-/// bytes that were read already as a part of the session.
+/// Chooses the generation again once a PROXY header has supplied the client address, so that a traffic split is keyed
+/// on the client rather than on the load balancer. A generation without listener filters is not chosen: it would count
+/// the bytes already read as part of the session.
 fn rechoose_generation(
     worker: &Worker,
     binding: &LocalBinding,

@@ -1,22 +1,22 @@
-//! The PROXY protocol, versions 1 and 2. A balancer in front of the proxy names its client by it, and the proxy tells
-//! the next hop the same (haproxy.org, `doc/proxy-protocol.txt`).
+//! The PROXY protocol, versions 1 and 2 (haproxy.org, `doc/proxy-protocol.txt`). A load balancer uses it to pass the
+//! client address to this proxy, and this proxy to pass it to the upstream.
 //!
-//! Pure: parses and writes headers. `edge` decides who may send one, and how long that may take.
+//! Pure: parses and writes headers. `listener_filters` decides which peers may send one, and applies the timeout.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use bytes::Bytes;
 
-/// Longest line of version 1 in bytes, its line end included.
+/// Maximum length of a version 1 header in bytes, including the CRLF.
 const V1_BYTES_MAX: usize = 107;
-/// Largest size of the addresses and TLVs of version 2, in bytes. The format allows 65,535; what balancers send is far
-/// below this limit.
+/// Maximum size of the addresses and TLVs of a version 2 header, in bytes. The format allows 65,535; real load
+/// balancers stay far below this limit.
 pub(crate) const V2_BYTES_MAX: usize = 4096;
-/// Number of bytes that hold every header that is accepted.
+/// Maximum size of an accepted header of either version, in bytes.
 pub(crate) const HEADER_BYTES_MAX: usize = V2_PREFIX + V2_BYTES_MAX;
 
 const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
-/// Size of signature, version and command, family, and length, in bytes.
+/// Size of the fixed part of a version 2 header (signature, version and command, family, length), in bytes.
 const V2_PREFIX: usize = 16;
 
 const ALPN: u8 = 0x01;
@@ -25,46 +25,46 @@ const CRC32C: u8 = 0x03;
 const NOOP: u8 = 0x04;
 const UNIQUE_ID: u8 = 0x05;
 const SSL: u8 = 0x20;
-/// Flag in the first byte of the `SSL` field: the client has used TLS.
+/// Flag in the first byte of the `SSL` TLV: the client connected over TLS.
 const CLIENT_SSL: u8 = 0x01;
 const NETNS: u8 = 0x30;
-/// Longest unique id, in bytes (§2.2.5).
+/// Maximum length of the `UNIQUE_ID` TLV's value, in bytes (§2.2.5).
 const UNIQUE_ID_BYTES_MAX: usize = 128;
 
-/// Content of a complete header.
+/// A parsed PROXY header.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Header {
-    /// Address of the client, and the address that it connected to. `None`: the balancer speaks for itself (LOCAL,
-    /// UNKNOWN), or its client did not use TCP.
+    /// The client address and the address that it connected to. `None` if the load balancer opened the connection on
+    /// its own behalf (LOCAL, UNKNOWN), or if the client did not use TCP.
     pub(crate) addresses: Option<(SocketAddr, SocketAddr)>,
-    /// Everything behind the addresses, unchanged and well formed.
+    /// The TLVs that follow the addresses, validated but unchanged.
     pub(crate) tlvs: Bytes,
 }
 
 /// Result of parsing the first bytes of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ParseOutcome {
-    /// All bytes belong to the header, and more have to come.
+    /// All bytes belong to the header, and more are needed.
     Incomplete,
-    /// The header is complete and this many bytes long. The bytes after it are the client's.
+    /// The header and its length in bytes. The bytes after it are client data.
     Complete(Header, usize),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ParseError {
-    #[error("this is no PROXY header")]
+    #[error("not a PROXY header")]
     NoSignature,
-    #[error("the PROXY line is malformed")]
+    #[error("malformed PROXY v1 line")]
     InvalidLine,
-    #[error("the version, command or family is not one of the protocol's")]
+    #[error("unsupported version, command or address family")]
     Version,
     #[error("the header is longer than {V2_BYTES_MAX} bytes")]
     TooLong,
     #[error("the header is too short for its addresses")]
     TooShort,
-    #[error("the TLVs do not add up")]
+    #[error("malformed TLVs")]
     Tlv,
-    #[error("the checksum is wrong")]
+    #[error("checksum mismatch")]
     Checksum,
 }
 
@@ -165,7 +165,7 @@ fn split_addresses(family: u8, body: &[u8]) -> Result<(Addresses, &[u8]), ParseE
         _ => 0,
     };
     let (block, tlvs) = body.split_at_checked(length).ok_or(ParseError::TooShort)?;
-    // Only TCP addresses are used: the sender of a datagram cannot be a client here.
+    // Only TCP addresses are used: a datagram source cannot be the client of a TCP connection.
     let addresses = match (family, block) {
         (0x11, [a, b, c, d, e, f, g, h, p, q, r, s]) => Some((
             SocketAddr::new(Ipv4Addr::new(*a, *b, *c, *d).into(), u16::from_be_bytes([*p, *q])),
@@ -173,7 +173,7 @@ fn split_addresses(family: u8, body: &[u8]) -> Result<(Addresses, &[u8]), ParseE
         )),
         (0x21, block) => {
             let ip = |at: usize| {
-                let bytes: [u8; 16] = block[at..at + 16].try_into().expect("sixteen bytes of thirty-six");
+                let bytes: [u8; 16] = block[at..at + 16].try_into().expect("the slice is 16 bytes long");
                 IpAddr::from(bytes)
             };
             let port = |at: usize| u16::from_be_bytes([block[at], block[at + 1]]);
@@ -184,7 +184,7 @@ fn split_addresses(family: u8, body: &[u8]) -> Result<(Addresses, &[u8]), ParseE
     Ok((addresses, tlvs))
 }
 
-/// Checks that the TLVs fill their space exactly, and that the checksum is right if there is one.
+/// Checks that the TLVs fill the rest of the header exactly, and verifies the checksum if there is one.
 fn check_tlvs(tlvs: &[u8], header: &[u8]) -> Result<(), ParseError> {
     let mut at = 0;
     while at < tlvs.len() {
@@ -237,22 +237,23 @@ fn crc32c<const N: usize>(parts: [&[u8]; N]) -> u32 {
     !crc
 }
 
-/// Content of a header to send, besides the addresses.
+/// The TLVs to send in a version 2 header.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Tlvs<'a> {
-    /// Protocol that the client and this proxy agreed on inside TLS (ALPN).
+    /// Application protocol negotiated with the client (ALPN).
     pub(crate) alpn: Option<&'a [u8]>,
-    /// Server name that the client asked for in its TLS hello.
+    /// Server name (SNI) that the client sent.
     pub(crate) authority: Option<&'a str>,
     /// Whether the client used TLS to reach this proxy.
     pub(crate) terminates_tls: bool,
-    /// Id of the session, for logs on both sides.
+    /// Session id, for correlating the logs of the proxy and the upstream.
     pub(crate) unique_id: Option<&'a [u8]>,
-    /// TLVs of the header that the client's connection began with.
+    /// TLVs of the PROXY header received on the client connection, to be forwarded.
     pub(crate) received: &'a [u8],
 }
 
-/// Writes a header for the next hop. Without `addresses`, the proxy speaks for itself, as in a health check.
+/// Writes a header for the upstream. Without `addresses`, it marks a connection of the proxy itself, such as a health
+/// check.
 pub(crate) fn write(
     version: ProxyVersion,
     addresses: Option<(SocketAddr, SocketAddr)>,
@@ -291,7 +292,7 @@ fn write_v2(addresses: Addresses, tlvs: &Tlvs<'_>) -> Vec<u8> {
             write_tlvs(&mut header, tlvs);
         }
     }
-    let length = u16::try_from(header.len() - V2_PREFIX).expect("bounded by what is put in");
+    let length = u16::try_from(header.len() - V2_PREFIX).expect("the header size is bounded");
     header[14..16].copy_from_slice(&length.to_be_bytes());
     header
 }
@@ -318,7 +319,7 @@ fn write_tlvs(header: &mut Vec<u8>, tlvs: &Tlvs<'_>) {
         put(AUTHORITY, authority.as_bytes());
     }
     if tlvs.terminates_tls {
-        // No certificate of the client is confirmed: the field after the flags would have to be 0 for that.
+        // The `verify` field after the flags is 1: a 0 would claim a verified client certificate.
         put(SSL, &[CLIENT_SSL, 0, 0, 0, 1]);
     }
     let mut has_id = false;
@@ -326,7 +327,7 @@ fn write_tlvs(header: &mut Vec<u8>, tlvs: &Tlvs<'_>) {
     while let Some((kind, value)) = tlv_at(tlvs.received, at) {
         at += 3 + value.len();
         has_id |= kind == UNIQUE_ID;
-        // These fields are about the connection between the balancer and this proxy, or about the header they came in.
+        // Drop TLVs that apply only to the previous hop or to the received header, and those written above.
         let is_dropped = matches!(kind, CRC32C | NOOP | NETNS) || has(kind);
         if !is_dropped {
             put(kind, value);
@@ -337,8 +338,8 @@ fn write_tlvs(header: &mut Vec<u8>, tlvs: &Tlvs<'_>) {
     }
 }
 
-/// Converts both addresses to one family, as a header has only one: an IPv4 address beside an IPv6 one becomes an
-/// IPv4-mapped address.
+/// Converts both addresses to the same family, as a header has only one. An IPv4 address paired with an IPv6 one
+/// becomes an IPv4-mapped address.
 fn same_family(from: SocketAddr, to: SocketAddr) -> (SocketAddr, SocketAddr) {
     let (from_ip, to_ip) = match (from.ip().to_canonical(), to.ip().to_canonical()) {
         (IpAddr::V4(from), IpAddr::V6(to)) => (from.to_ipv6_mapped().into(), to.into()),

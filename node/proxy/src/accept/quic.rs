@@ -1,7 +1,7 @@
-//! QUIC: clients of HTTP/3, from their first packet to the end of the handshake.
+//! Accepts QUIC connections for HTTP/3, from the first packet to the end of the handshake.
 //!
-//! Each worker has an endpoint of its own for each port, with the port's UDP socket of that worker. Who may come in is
-//! decided as on TCP, by the same code. The sockets serve all connections, so a port that closes waits for them.
+//! Each worker has its own QUIC endpoint for each port, on that worker's UDP socket. Admission control uses the same
+//! code as TCP. All connections share the sockets, so a closing port waits for them to finish.
 
 use std::{
     cell::{Cell, RefCell},
@@ -57,25 +57,25 @@ pub(crate) use hot_restart::{OldProcess, open as open_line, receive_forwarded};
 pub(crate) use socket::DatagramRouter;
 use socket::{LocalRuntime, WorkerSocket};
 
-/// How many handshakes a worker does at once for clients of one port before it asks others to show first that they
-/// receive what is sent to their address (RFC 9000 §8.1.2). This costs them a round trip, and keeps out forged addresses.
+/// Number of concurrent handshakes per worker and port at which new clients get a Retry packet to validate their
+/// address (RFC 9000 §8.1.2). This costs them a round trip, and keeps out spoofed addresses.
 const RETRY_THRESHOLD: usize = 256;
-/// How many streams besides requests a client may have open: three that HTTP/3 needs, and some that nobody knows yet.
+/// Maximum number of unidirectional streams per client: the three that HTTP/3 needs, plus some for unknown stream types.
 const UNI_STREAMS_MAX: u32 = 16;
-/// How long a connection lives without a packet. HTTP/3 ends idle connections earlier; this is for a client that has
-/// vanished while its request was under way.
+/// QUIC idle timeout. The HTTP/3 layer closes idle connections earlier; this covers a client that disappears in the
+/// middle of a request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// How long requests may go on after their port has closed for new connections. Nobody else can have the port before.
+/// How long requests may continue after their port stops accepting connections. The port cannot be reused until they end.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the last packets of a closed port may take.
+/// How long a closed endpoint waits for its final packets to be sent and its socket to be released.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Shortest pause between two answers to packets of unknown connections. After a crash, each client gets one.
+/// Minimum interval between two stateless resets. It is short, because after a crash every client needs one.
 const MIN_RESET_INTERVAL: Duration = Duration::from_millis(1);
-/// What may wait for the answer to one attempt to connect, and to all of one worker, in bytes. Attempts are answered at
-/// once.
+/// Bytes that may be buffered for connection attempts that are not yet accepted: per attempt, and in total per worker.
+/// Attempts are accepted or refused immediately.
 const INCOMING_BUFFER_BYTES: [u64; 2] = [16 * 1024, 4 * 1024 * 1024];
 
-/// Keys and settings that all workers share.
+/// QUIC keys and settings that all workers share.
 pub(crate) struct QuicShared {
     cid_key: Arc<CidKey>,
     process: u8,
@@ -111,8 +111,8 @@ impl QuicShared {
     }
 }
 
-/// The key by which clients learn that the process is gone which had their connection (RFC 9000 §10.3). The next process
-/// must have the same one. It follows from the secret that the proxy was given, or else from the private key of the port.
+/// Derives the stateless reset key (RFC 9000 §10.3). It must survive a restart, so that the new process can reset the
+/// connections of the old one. It is derived from the configured secret, or else from the port's TLS private key.
 fn reset_key(worker: &Worker, listener: &ListenerState) -> hmac::Key {
     let port_private_key = || {
         let bindings = listener.bindings.load();
@@ -131,7 +131,7 @@ fn reset_key(worker: &Worker, listener: &ListenerState) -> hmac::Key {
 
 fn random_secret<const N: usize>(random: &SystemRandom) -> [u8; N] {
     let mut secret = [0; N];
-    random.fill(&mut secret).expect("the system has random bytes");
+    random.fill(&mut secret).expect("failed to get random bytes from the system");
     secret
 }
 
@@ -143,31 +143,31 @@ fn transport(limits: &Http2Limits, stream_window: StreamWindow) -> TransportConf
         .stream_receive_window(stream_window.bytes(limits).into())
         .receive_window(windows::initial_receive_window(limits))
         .send_window(windows::SEND_BYTES)
-        .max_idle_timeout(Some(IDLE_TIMEOUT.try_into().expect("ten minutes fit")))
+        .max_idle_timeout(Some(IDLE_TIMEOUT.try_into().expect("ten minutes is a valid idle timeout")))
         // HTTP/3 needs datagrams only for extensions that are not offered.
         .datagram_receive_buffer_size(None);
     transport
 }
 
-/// The endpoint of one worker for one port. It outlives the task that accepts, because it carries all connections.
+/// The QUIC endpoint of one worker for one port. It outlives the accept task, because it carries all connections.
 pub(crate) struct Endpoint {
     quinn: RefCell<Option<quinn::Endpoint>>,
     socket: Weak<WorkerSocket>,
     clients: Rc<ClientCounts>,
 }
 
-/// Number of the clients of an endpoint.
+/// Connection counts of a QUIC endpoint.
 #[derive(Default)]
 struct ClientCounts {
-    /// Clients in the middle of their handshake.
+    /// Connections whose handshake is in progress.
     handshaking: Cell<usize>,
-    /// All clients.
+    /// All connections, including those still in their handshake.
     total: Cell<usize>,
-    /// Told when the last client has gone.
+    /// Notified when the last connection has closed.
     all_closed: Notify,
 }
 
-/// A client, counted until it is dropped.
+/// Counts one connection in [`ClientCounts`] until it is dropped.
 struct ClientGuard {
     clients: Rc<ClientCounts>,
     is_handshaking: bool,
@@ -198,7 +198,7 @@ impl Drop for ClientGuard {
 }
 
 impl Endpoint {
-    /// `before`: the way to the process that had the sockets before.
+    /// Creates the endpoint. `old_process` returns the channel to the process that owned the sockets before a hot restart.
     pub(crate) fn open(
         worker: &Worker,
         listener: &ListenerState,
@@ -241,12 +241,12 @@ impl Endpoint {
         self.quinn.borrow().is_some()
     }
 
-    /// Ends the endpoint once its clients have gone, and releases the socket.
+    /// Closes the endpoint once its connections have finished or the drain timeout expires, and releases the socket.
     async fn close(&self, worker: &Worker) {
         let Some(quinn) = self.quinn.take() else { return };
-        // Idle connections are woken, and tell their clients that they end.
+        // Wake idle connections, so that they send GOAWAY.
         worker.clock.wake_all();
-        // Attempts to connect get no answer: their senders repeat them, and reach whoever has the port then.
+        // Ignore new connection attempts: the clients retransmit, and reach whichever listener has the port by then.
         let ignore = async {
             while let Some(incoming) = quinn.accept().await {
                 incoming.ignore();
@@ -257,7 +257,7 @@ impl Endpoint {
                 self.clients.all_closed.notified().await;
             }
         };
-        // Nothing is lost when the others are dropped: each only waits.
+        // All arms are cancel-safe: each only waits.
         tokio::select! {
             () = empty => {}
             () = ignore => {}
@@ -267,18 +267,19 @@ impl Endpoint {
         let released = async {
             quinn.wait_idle().await;
             drop(quinn);
-            // The task that drives the endpoint has the socket until it runs once more.
+            // The endpoint's driver task holds the socket until it is polled once more.
             while self.socket.strong_count() > 0 {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
         if timeout(CLOSE_TIMEOUT, released).await.is_err() {
-            tracing::debug!("a UDP socket is still in use");
+            tracing::debug!("UDP socket is still in use after its QUIC endpoint was closed");
         }
     }
 }
 
-/// Waits for as long as requests may go on after their port has closed. If the whole process ends, its own deadline holds.
+/// Waits until the drain timeout of a closed port expires. During a process shutdown, the shutdown deadline applies
+/// instead.
 async fn wait_for_drain_timeout(worker: &Worker) {
     tokio::time::sleep(DRAIN_TIMEOUT).await;
     while worker.is_stopping() {
@@ -286,7 +287,7 @@ async fn wait_for_drain_timeout(worker: &Worker) {
     }
 }
 
-/// Accepts clients until `close`, and then waits for them.
+/// Accepts connections until `close` is cancelled, and then drains them.
 pub(crate) async fn accept(
     worker: Rc<Worker>,
     port: Rc<LocalPort>,
@@ -295,7 +296,7 @@ pub(crate) async fn accept(
 ) {
     let Some(quinn) = endpoint.quinn.borrow().clone() else { return };
     loop {
-        // Both are cancel-safe: an attempt stays in the queue until it is returned.
+        // Both arms are cancel-safe: a connection attempt stays in the queue until it is returned.
         tokio::select! {
             biased;
             () = close.cancelled() => {
@@ -320,11 +321,11 @@ fn spawn_connection(
 ) {
     let peer = incoming.remote_address();
     let Some(binding) = port.first() else {
-        tracing::error!(port = port.listener.port, "a listening port serves nothing");
+        tracing::error!(port = port.listener.port, "no app serves this listening port");
         return incoming.ignore();
     };
     if clients.handshaking.get() >= RETRY_THRESHOLD && incoming.may_retry() {
-        // This fails only for an address that was shown to be right.
+        // `retry` fails only if the address has already been validated.
         let _already_validated = incoming.retry();
         return;
     }
@@ -355,10 +356,10 @@ fn spawn_connection(
     }
 }
 
-/// The task of a connection after its handshake.
+/// The future that serves a connection after its handshake.
 type SessionFuture = Pin<Box<dyn Future<Output = ()>>>;
 
-/// Serves a client. Its handshake has a box of its own, which is freed before the session begins.
+/// Serves a connection. The handshake future is boxed separately and freed before the session starts.
 async fn serve(
     worker: Rc<Worker>,
     port: Rc<LocalPort>,
@@ -374,8 +375,8 @@ async fn serve(
     }
 }
 
-/// Does the handshake. `first` is what the port serves, or any one of the apps that share it. `None`: the handshake
-/// failed or the client was refused, which is counted.
+/// Performs the handshake. `initial` is the configuration that serves the port, or that of any one of the apps that
+/// share it. `None` if the handshake failed or the client was rejected, which is counted in the metrics.
 async fn establish(
     worker: Rc<Worker>,
     port: Rc<LocalPort>,
@@ -413,7 +414,7 @@ async fn establish(
     let name = server_name(&connection);
     let binding = port.for_handshake(ServerName::new(name.as_deref(), || local));
     let Some(binding) = binding else {
-        // The app has left the port since the hello.
+        // The app was removed from the port after the ClientHello.
         worker.limit_metrics.unclaimed_host.inc();
         connection.close(error_code::REQUEST_REJECTED, b"no app has the name");
         return None;
@@ -461,7 +462,7 @@ async fn establish(
     }))
 }
 
-/// Begins the handshake. The hello chooses the settings, see [`hello`].
+/// Starts the handshake. The TLS settings are selected once the ClientHello has arrived; see [`hello`].
 fn start_handshake(
     worker: &Worker,
     port: &LocalPort,

@@ -1,8 +1,8 @@
-//! Rate limits per client: a rate and a burst for each key, in a table of limited size.
+//! Per-client rate limits: a rate and a burst for each key, in a table of bounded size.
 //!
-//! The generic cell rate algorithm (ITU-T I.371, annex A.1): for each key, only the moment is stored at which it has
-//! its whole burst again. The workers of a node share the table, because a client with one connection reaches only one
-//! of them. A key is looked up under the lock of one of many shards, and only if a rate is configured.
+//! Uses the generic cell rate algorithm (GCRA; ITU-T I.371, annex A.1): each key stores only the time at which its
+//! burst is fully replenished. The workers of a node share the table, because a client with one connection reaches only
+//! one of them. A lookup locks one of many shards, and happens only if a rate limit is configured.
 
 use std::{
     hash::{BuildHasher, RandomState},
@@ -17,21 +17,21 @@ use crate::config::RateConfig;
 
 /// Number of locks over the table.
 const SHARDS: usize = 16;
-/// Number of keys in one set of a shard. When a set is full, a new key replaces one of them.
+/// Associativity of the table: the number of keys per set. When a set is full, a new key evicts one of them.
 const WAYS: usize = 8;
 
-/// The rate limits of one app, shared by all its generations with the same settings.
+/// The rate limiter of one app, shared by all its generations that have the same settings.
 pub(crate) struct RateLimiter {
     pub(crate) config: RateConfig,
     quota: Quota,
     epoch: Instant,
-    /// The hash has a secret seed, so that nobody can choose keys that collide.
+    /// Randomly seeded, so that an attacker cannot choose colliding keys.
     hasher: RandomState,
     shards: Box<[Mutex<Table>]>,
     sets_max: usize,
 }
 
-/// Property by which requests are counted together.
+/// The key under which a request is counted.
 #[derive(Clone, Copy, Debug, Hash, PartialEq, Eq)]
 pub(crate) enum Key<'a> {
     Client(IpAddr),
@@ -58,7 +58,7 @@ impl RateLimiter {
         }
     }
 
-    /// Counts a request. Returns whether another key that still had part of its burst in use was forgotten for it.
+    /// Counts a request. `Ok(true)` if that evicted another key whose burst was not yet fully replenished.
     pub(crate) fn check(&self, key: Key<'_>, now: Instant) -> Result<bool, RateLimited> {
         let key = match key {
             // A client has a whole /64 network of IPv6 addresses (RFC 6177 §2).
@@ -70,7 +70,7 @@ impl RateLimiter {
         };
         let hash = self.hasher.hash_one(key);
         let now = u64::try_from(now.saturating_duration_since(self.epoch).as_nanos()).unwrap_or(u64::MAX);
-        let shard = usize::try_from(hash % SHARDS as u64).expect("a shard number is small");
+        let shard = usize::try_from(hash % SHARDS as u64).expect("shard index fits in usize");
         let mut table = self.shards[shard].lock().unwrap_or_else(PoisonError::into_inner);
         let (entry, is_evicted) = table.entry(hash / SHARDS as u64, now, self.sets_max);
         match self.quota.check(entry.full_at, now) {
@@ -83,7 +83,7 @@ impl RateLimiter {
     }
 }
 
-/// Nanoseconds between two requests, and how many nanoseconds ahead of that rate a burst may be. Pure.
+/// GCRA parameters in nanoseconds: the interval between two requests, and how far a burst may run ahead. Pure.
 #[derive(Clone, Copy, Debug)]
 struct Quota {
     interval: u64,
@@ -96,7 +96,7 @@ impl Quota {
         Quota { interval, burst: interval.saturating_mul(u64::from(burst.max(1))) }
     }
 
-    /// Returns when the whole burst will be available again after this request, or how long the request has to wait.
+    /// Returns when the burst will be fully replenished after this request, or `Err` with the time to wait, in nanoseconds.
     fn check(self, full_at: u64, now: u64) -> Result<u64, u64> {
         let next = full_at.max(now).saturating_add(self.interval);
         let ahead = next - now;
@@ -104,7 +104,7 @@ impl Quota {
     }
 }
 
-/// A key, and when it has its whole burst again. An entry for which that moment has passed is as good as free.
+/// A hashed key and the time at which its burst is fully replenished. After that time the entry can be reused.
 #[derive(Clone, Copy, Debug, Default)]
 struct Entry {
     key: u64,
@@ -137,8 +137,8 @@ impl Table {
                 self.grow();
                 continue;
             }
-            // The key that has most of its burst back loses the least.
-            let oldest = (0..WAYS).min_by_key(|&way| set[way].full_at).expect("there are some");
+            // Evict the key that is closest to fully replenished, which loses the least state.
+            let oldest = (0..WAYS).min_by_key(|&way| set[way].full_at).expect("WAYS is not zero");
             break (at, oldest, true);
         };
         let entry = &mut self.sets[at][way];
@@ -148,7 +148,7 @@ impl Table {
         (entry, is_evicted)
     }
 
-    /// Splits each set into two, which makes room for all of its keys.
+    /// Doubles the table by splitting each set in two. No key is lost.
     fn grow(&mut self) {
         let half = self.sets.len();
         self.sets.resize(half * 2, Default::default());
@@ -165,7 +165,7 @@ impl Table {
     }
 
     fn set_index(&self, key: u64) -> usize {
-        usize::try_from(key & (self.sets.len() as u64 - 1)).expect("less than a length")
+        usize::try_from(key & (self.sets.len() as u64 - 1)).expect("set index fits in usize")
     }
 }
 
@@ -238,7 +238,7 @@ mod tests {
         let kept: usize = limiter.shards.iter().map(|shard| shard.lock().unwrap().sets.len() * WAYS).sum();
         assert_eq!(kept, 1024);
         assert_eq!(evicted as usize, 100_000 - kept);
-        // Entries whose moment has passed may be replaced without a loss.
+        // Fully replenished entries can be replaced without losing state.
         let later = now + Duration::from_secs(2);
         assert!((0..500_u32).all(|n| limiter.check(Key::Header(&n.to_le_bytes()), later).is_ok()));
     }

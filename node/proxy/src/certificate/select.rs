@@ -1,4 +1,4 @@
-//! The rule that chooses among the certificates that cover a host. PURE. `docs/https.md` has it as a table.
+//! Ranks the certificates that cover a host. PURE. `docs/https.md` shows the rules as a table.
 
 /// Where a certificate comes from, in the order of preference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -9,7 +9,7 @@ pub enum Kind {
     Internal,
 }
 
-/// The kind of certificate that an app asks for.
+/// The kind of certificate that an app requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Request {
     Any,
@@ -30,25 +30,25 @@ pub enum Validity {
 pub struct Candidate {
     pub kind: Kind,
     pub validity: Validity,
-    /// Whether it covers the host only by a wildcard.
+    /// Whether the certificate covers the host only through a wildcard.
     pub is_wildcard: bool,
-    /// Whether it is stored under the host's name, or under that of the wildcard.
+    /// Whether the certificate is stored under the host's name, or under the name of the wildcard that covers the host.
     pub is_named_for_host: bool,
-    /// Whether it has been removed from the store.
+    /// Whether the certificate has been removed from the store.
     pub is_removed: bool,
 }
 
-/// How well a certificate meets a request, in the order of preference.
+/// How well a certificate matches the requested kind, in the order of preference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fit {
     Requested,
-    /// A public certificate for an internal host, until a leader has signed its own. Version 0.2 signs none for such a
-    /// host, so this keeps it reachable during a rolling upgrade.
+    /// A public certificate for an internal host, served until the leader has issued one from the internal CA. Version
+    /// 0.2 issues none for such a host, so this keeps the host reachable during a rolling upgrade.
     OtherKind,
     Removed,
 }
 
-/// The place of a certificate among those for one host. The lowest is served; the fields are compared in their order.
+/// The rank of a certificate among the candidates for one host. The lowest is served; fields compare in declaration order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rank {
     pub fit: Fit,
@@ -58,14 +58,14 @@ pub struct Rank {
 }
 
 impl Rank {
-    /// The rank of a certificate that an app names itself. It counts as an import, wherever it comes from.
+    /// The rank of a certificate that an app lists explicitly. It ranks as an import, regardless of its origin.
     pub fn listed(validity: Validity, is_wildcard: bool) -> Rank {
         Rank { fit: Fit::Requested, validity, kind: Kind::Imported, is_wildcard }
     }
 }
 
 impl Validity {
-    /// All times are in seconds since 1970.
+    /// Returns the validity of a certificate at `now`. All times are in seconds since 1970.
     pub fn at(now: i64, not_before: i64, not_after: i64) -> Validity {
         match now {
             _ if now > not_after => Validity::Expired,
@@ -82,10 +82,10 @@ pub fn rank(request: Request, candidate: Candidate) -> Option<Rank> {
         (Request::Any, _) | (Request::Acme, Kind::Acme) | (Request::Internal, Kind::Internal) => {
             Fit::Requested
         }
-        // An import replaces a managed certificate only if the operator says so, by its name.
+        // An import replaces a managed certificate only if the operator has stored it under the host's name.
         (Request::Acme | Request::Internal, Kind::Imported) if !is_named_for_host => return None,
         (Request::Acme, Kind::Imported) => Fit::Requested,
-        // Public clients would reject it, and it may name the internal hosts of another app.
+        // Public clients would reject an internal certificate, and it may list the internal hosts of another app.
         (Request::Acme, Kind::Internal) => return None,
         // Clients of an internal host may trust nothing but the internal CA.
         (Request::Internal, Kind::Imported) if !is_wildcard => Fit::Requested,

@@ -1,7 +1,7 @@
 //! Certificates that are kept in memory, indexed by the hosts that they cover.
 //!
-//! A change costs the same among 20,000 certificates as among ten, and counts from the next handshake on. A private key is
-//! parsed when a client first needs it.
+//! An update costs the same with 20,000 certificates as with ten, and takes effect with the next handshake. A private
+//! key is parsed when a client first needs it.
 
 use std::{
     cmp::Ordering,
@@ -25,25 +25,25 @@ pub struct Entry {
     pub name: String,
     pub kind: Kind,
     pub facts: CertificateInfo,
-    /// Differs between any two entries.
+    /// Unique among all entries.
     pub(crate) version: u64,
     /// PEM of the chain and the key; empty if `key` was set from the start.
     pem: Secret<Vec<u8>>,
     key: OnceLock<Option<Arc<CertifiedKey>>>,
 }
 
-/// A set of certificates that ports choose from. Clones share it, and are equal.
+/// A set of certificates that ports select from. Clones share the same set and compare equal.
 #[derive(Clone, Default)]
 pub struct Store(Arc<RwLock<Index>>);
 
 #[derive(Default)]
 struct Index {
     by_name: HashMap<String, Arc<Entry>>,
-    /// The same entries, in the order of preference for clients that name no known host.
+    /// All entries, in the order of preference for clients that send no known server name.
     in_order: BTreeMap<(Kind, String), Arc<Entry>>,
-    /// By host or wildcard, in the order of their names.
+    /// The entries for each host or wildcard, sorted by name.
     by_host: HashMap<String, Vec<Arc<Entry>>>,
-    /// By host or wildcard: the last certificate for it, after that was removed.
+    /// The most recently removed certificate for each host or wildcard, kept as a fallback.
     removed: HashMap<String, Arc<Entry>>,
 }
 
@@ -51,7 +51,8 @@ struct Index {
 pub type Ranked = Vec<(Rank, Arc<Entry>)>;
 
 impl Entry {
-    /// `chain` and `key` are PEM; an entry without a key can be selected, but not served. `None`: the chain cannot be read.
+    /// Creates an entry from PEM. An entry without a key can be selected, but not served. `None` if the chain cannot be
+    /// parsed.
     pub fn new(name: &str, kind: Kind, chain: &str, key: &[u8]) -> Option<Entry> {
         let pem = Secret::new(if key.is_empty() { Vec::new() } else { [chain.as_bytes(), key].concat() });
         Some(Entry {
@@ -88,7 +89,7 @@ impl Entry {
         self.key.get_or_init(parse).as_ref()
     }
 
-    /// `now` is in seconds since 1970.
+    /// Returns the validity of the certificate at `now`, in seconds since 1970.
     pub fn validity(&self, now: i64) -> Validity {
         Validity::at(now, self.facts.not_before, self.facts.not_after)
     }
@@ -110,8 +111,8 @@ impl Store {
         index.by_name.insert(entry.name.clone(), entry);
     }
 
-    /// Removes a certificate. Until it expires, it stays the last resort of hosts that have no other: their clients do not
-    /// fail while its successor is being issued. `now` is in seconds since 1970.
+    /// Removes a certificate. Until it expires, it remains the fallback for hosts that have no other, so that their
+    /// clients do not fail while a replacement is being issued. `now` is in seconds since 1970.
     pub fn remove(&self, name: &str, now: i64) {
         let mut index = self.0.write().unwrap_or_else(PoisonError::into_inner);
         index.removed.retain(|_, entry| entry.validity(now) == Validity::Valid);
@@ -186,7 +187,8 @@ pub fn wildcard_of(host: &str) -> Option<String> {
     (label != "*" && host.parse::<IpAddr>().is_err()).then(|| format!("*.{parent}"))
 }
 
-/// Shows no content: the digest of a configuration is made from this form, and must not change with the certificates.
+/// Prints no content: the configuration digest is computed from the `Debug` output, and must not change with the
+/// certificates.
 impl fmt::Debug for Store {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Store")

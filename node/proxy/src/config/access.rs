@@ -1,45 +1,44 @@
-//! Settings that say who may use an app.
+//! Access control and authentication settings of an app.
 
 use std::{collections::BTreeMap, fmt, path::PathBuf, time::Duration};
 
 use ipnet::IpNet;
 
-/// Rules for who may use an app: by client address, and by what HTTP requests must show.
+/// Access control for an app: rules for client addresses, and authentication of HTTP requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AccessConfig {
-    /// Networks that clients may come from; empty = all.
+    /// Client networks that are allowed; empty = all.
     pub allow: Vec<IpNet>,
-    /// Networks that clients may not come from, even if `allow` lists them.
+    /// Client networks that are denied, even if `allow` lists them.
     pub deny: Vec<IpNet>,
-    /// Names and passwords for HTTP requests. Each of `basic`, `jwt`, `forward` and `grpc` that is set must agree to
-    /// a request.
+    /// HTTP Basic authentication. A request must pass each of `basic`, `jwt`, `forward` and `grpc` that is set.
     pub basic: Option<BasicConfig>,
-    /// Signed tokens that HTTP requests must carry.
+    /// JWT authentication of HTTP requests.
     pub jwt: Option<JwtConfig>,
-    /// HTTP service that must agree to each request.
+    /// Forward auth: an HTTP service that must authorize each request.
     pub forward: Option<ForwardAuthConfig>,
-    /// gRPC service that must agree to each request.
+    /// A gRPC `ext_authz` service that must authorize each request.
     pub grpc: Option<GrpcAuthConfig>,
-    /// Name of one of the [`crate::Signers`], which adds header fields to requests before they are forwarded.
+    /// Name of one of the [`crate::Signers`], which adds headers to requests before they are forwarded.
     pub signer: Option<String>,
 }
 
-/// HTTP basic authentication: names and passwords (RFC 7617).
+/// HTTP Basic authentication with user names and passwords (RFC 7617).
 #[derive(Clone, PartialEq, Eq)]
 pub struct BasicConfig {
-    /// Text that the client shows when it asks its user for name and password.
+    /// Realm that the client displays when it prompts for the user name and password.
     pub realm: String,
     /// bcrypt hashes of the passwords, by user name.
     pub users: BTreeMap<String, String>,
-    /// File with further users, one `name:hash` per line as `htpasswd -B` writes it. It is read when the generation
-    /// is prepared, and again when it changes. If it is broken then, that is reported and the users stay as they
-    /// were.
+    /// File with additional users, one `name:hash` per line as written by `htpasswd -B`. It is loaded when the
+    /// generation is prepared, and reloaded when it changes. If a reload fails, the error is logged and the previous
+    /// users stay in effect.
     pub file: Option<PathBuf>,
-    /// How long checking a password may take, waiting included; after that the request is answered with 503.
+    /// Timeout for verifying a password, including time in the queue. When it expires, the request gets a 503.
     pub timeout: Duration,
 }
 
-/// Shows the names of the users, and none of their password hashes.
+/// Prints the user names, but not their password hashes.
 impl fmt::Debug for BasicConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { realm, users, file, timeout } = self;
@@ -65,26 +64,25 @@ impl Default for BasicConfig {
 /// Authentication by signed tokens (JWT, RFC 7519).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JwtConfig {
-    /// Location of the key set (RFC 7517 §5): an `http` or `https` address, or a file.
+    /// Location of the JWKS (RFC 7517 §5): an `http` or `https` URL, or a file.
     pub jwks: String,
-    /// PEM file of the certificate authorities that are trusted when the keys are fetched over HTTPS; `None` = those that
-    /// the machine trusts.
+    /// PEM file of the CAs that are trusted when the JWKS is fetched over HTTPS; `None` = the system's trust store.
     pub ca: Option<PathBuf>,
-    /// Issuer that tokens must name (`iss`); `None` = any.
+    /// Required issuer (`iss`) of tokens; `None` = any.
     pub issuer: Option<String>,
-    /// Accepted audiences (`aud`); a token must name one of them. Empty: any.
+    /// Accepted audiences (`aud`); a token must list one of them. Empty: any.
     pub audience: Vec<String>,
     /// Signature algorithms that are accepted.
     pub algorithms: Vec<JwtAlgorithm>,
-    /// Header field that carries the token, in lower case. The value is the token itself, or `Bearer` and the token.
+    /// Name of the header that carries the token, in lower case. The value is the token, with or without a `Bearer` prefix.
     pub header: String,
-    /// Allowed difference between the clock of the token's issuer and that of this node.
+    /// Allowed clock skew between the token's issuer and this node.
     pub leeway: Duration,
-    /// How often the keys are fetched, if their server does not say how long they are valid.
+    /// Refresh interval of the JWKS, if its response specifies no cache lifetime.
     pub refresh: Duration,
-    /// Shortest time between two fetches of the keys, however many tokens name an unknown key.
+    /// Minimum time between two JWKS fetches, however many tokens refer to an unknown key.
     pub refresh_floor: Duration,
-    /// How long a request may wait for the keys.
+    /// How long a request may wait for the JWKS to be fetched.
     pub timeout: Duration,
 }
 
@@ -114,25 +112,25 @@ pub enum JwtAlgorithm {
     Hs256,
 }
 
-/// Authentication by an HTTP service that is asked about each request. An answer of 2xx lets the request pass; any
-/// other answer is sent to the client.
+/// Forward auth: an HTTP service authorizes each request. A 2xx response allows the request; any other response is sent
+/// to the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ForwardAuthConfig {
-    /// Pool of the service: a key of [`super::AppConfig::pools`].
+    /// Pool of the auth service: a key of [`super::AppConfig::pools`].
     pub pool: String,
-    /// Path that the service is asked at.
+    /// Path of the request to the auth service.
     pub path: String,
-    /// Header fields that are copied from the service's answer to the request, replacing those that the client sent.
+    /// Headers that are copied from the auth service's response to the request, replacing those that the client sent.
     pub copy: Vec<String>,
-    /// How long the service may take to answer.
+    /// How long the auth service may take to respond.
     pub timeout: Duration,
 }
 
-/// Authentication by a gRPC service that is asked about each request, with Envoy's `ext_authz` protocol.
+/// External authorization: a gRPC service authorizes each request, using Envoy's `ext_authz` protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GrpcAuthConfig {
-    /// Pool of the service: a key of [`super::AppConfig::pools`]. It is reached over HTTP/2.
+    /// Pool of the auth service: a key of [`super::AppConfig::pools`]. It is reached over HTTP/2.
     pub pool: String,
-    /// How long the service may take to answer.
+    /// How long the auth service may take to respond.
     pub timeout: Duration,
 }

@@ -1,12 +1,12 @@
-//! Settings that say which responses are compressed, and how.
+//! Response compression settings.
 
 /// Compression of responses for clients that accept it. Only complete responses of the listed types that
 /// have no other content coding are compressed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CompressionConfig {
-    /// Compression level of gzip, from 1 (fast) to 9 (small). The others have the level that takes about as long.
+    /// Compression level of gzip, from 1 (fast) to 9 (small). The other codings use a level of similar speed.
     pub level: u32,
-    /// The codings to compress with. Of those that a client likes alike, it gets the first one.
+    /// The enabled content codings, in the order of preference among those that a client weights equally.
     pub codings: Vec<ContentCoding>,
     /// Smallest response to compress, in bytes. A response of unknown length is always compressed.
     pub bytes_min: u64,
@@ -27,7 +27,7 @@ impl Default for CompressionConfig {
     }
 }
 
-/// A way to compress a response (RFC 9110 §8.4.1).
+/// A content coding for compressing responses (RFC 9110 §8.4.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ContentCoding {
     Zstd,
@@ -36,11 +36,11 @@ pub enum ContentCoding {
 }
 
 impl ContentCoding {
-    /// All of them, in the order in which they are preferred by default: for the same time, zstd makes texts smaller than
-    /// gzip, and gzip smaller than Brotli.
+    /// All codings, in the default order of preference: in the same time, zstd compresses text better than gzip, and
+    /// gzip better than Brotli.
     pub const ALL: [Self; 3] = [Self::Zstd, Self::Gzip, Self::Brotli];
 
-    /// Returns the name that it has in `Content-Encoding`.
+    /// Returns the coding's name in `Content-Encoding`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Zstd => "zstd",

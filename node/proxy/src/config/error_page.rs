@@ -1,15 +1,15 @@
-//! Pages that clients get with errors.
+//! Custom error pages.
 
 use std::sync::Arc;
 
-/// A page that clients get with errors, instead of the words of the proxy. gRPC clients never get one.
+/// A custom error page that replaces the proxy's default error body. It is never sent to gRPC clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ErrorPageConfig {
-    /// The status codes that it is for, as inclusive ranges. Of several pages for a code, the first one is used.
+    /// Status codes that the page applies to, as inclusive ranges. If several pages match a code, the first is used.
     pub statuses: Vec<(u16, u16)>,
     /// Value of `Content-Type`.
     pub content_type: String,
     pub body: Arc<str>,
-    /// Whether it also replaces the bodies of such responses of endpoints.
+    /// Whether the page also replaces the bodies of upstream responses with these status codes.
     pub of_endpoints: bool,
 }

@@ -1,4 +1,4 @@
-//! Filters: programs in WebAssembly that requests and responses pass through.
+//! Settings of WebAssembly filters, which requests and responses pass through.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -6,32 +6,32 @@ use bytes::Bytes;
 use flotilla_filter::PluginOptions;
 use sha2::{Digest as _, Sha256};
 
-/// A filter of an app: a module that follows the ABI "proxy-wasm" 0.2, as filters of Envoy do.
+/// A filter of an app: a WebAssembly module that implements the proxy-wasm 0.2 ABI, as Envoy's filters do.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FilterConfig {
     /// Name for logs and metrics, unique within the app.
     pub name: Arc<str>,
     pub module: FilterModule,
-    /// What the module gets as its configuration. Its form is the module's business.
+    /// Plugin configuration that is passed to the module. The module defines its format.
     pub settings: Bytes,
     pub failure: FilterFailure,
-    /// The longest that one call into the module may take.
+    /// Timeout for one call into the module.
     pub timeout: Duration,
-    /// The most memory that the module may have in each worker, in bytes.
+    /// Memory limit of the module on each worker, in bytes.
     pub max_memory_bytes: u64,
 }
 
-/// What becomes of requests whose filter fails.
+/// How a request is handled when its filter fails.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FilterFailure {
-    /// Requests whose filter fails are answered with 500.
+    /// Fail closed: the request gets a 500 response.
     #[default]
     Closed,
-    /// Requests go on without the filter that has failed.
+    /// Fail open: the request continues without the failed filter.
     Open,
 }
 
-/// The code of a filter, as `.wasm` files have it, and the options that it is started with. Code is compared by its digest.
+/// The WebAssembly binary of a filter, and the options that it is started with. Binaries are compared by digest.
 #[derive(Clone)]
 pub struct FilterModule {
     bytes: Bytes,
@@ -68,12 +68,12 @@ impl FilterModule {
         &self.bytes
     }
 
-    /// Whether nobody else holds the code.
+    /// Whether this is the only reference to the module's bytes.
     pub fn is_unique(&self) -> bool {
         self.bytes.is_unique()
     }
 
-    /// Returns the SHA-256 of the code.
+    /// Returns the SHA-256 of the module's bytes.
     pub fn digest(&self) -> [u8; 32] {
         self.digest
     }
@@ -91,7 +91,7 @@ impl fmt::Debug for FilterModule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("FilterModule(")?;
         self.digest.iter().try_for_each(|byte| write!(f, "{byte:02x}"))?;
-        // The digest of a configuration is taken from this text, so it has to show the options.
+        // The configuration digest is computed from this output, so it must include the options.
         if self.options != PluginOptions::default() {
             write!(f, ", {:?}", self.options)?;
         }

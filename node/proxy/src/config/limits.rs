@@ -1,23 +1,23 @@
-//! Bounds of an app: how long, how many and how often.
+//! Timeouts, size and concurrency limits, and rate limits of an app.
 
 use std::time::Duration;
 
 /// Timeouts of an app. `Duration::ZERO` turns a timeout off.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timeouts {
-    /// How long one session or request may take to reach an endpoint, over all its attempts.
+    /// How long one session or request may take to connect to an endpoint, across all attempts.
     pub connect: Duration,
     /// How long a client may take to send a request head, from its first byte to its last.
     pub request_header: Duration,
-    /// How long an endpoint may take to send its response head after it got the request. The default is an hour, so
-    /// that no long poll and no slow report ends with a 504. An app that always answers at once should set less, so
-    /// that a target that hangs is noticed as quickly.
+    /// How long an endpoint may take to send its response head after receiving the request. The default is an hour, so
+    /// that long polls and slow reports do not fail with 504. An app that always responds quickly should set less, so
+    /// that a hung target is detected sooner.
     pub response_header: Duration,
     /// How long a TLS handshake with a client may take, counted from accept. A handshake with an endpoint counts as
     /// part of `connect`.
     pub tls_handshake: Duration,
     /// How long a client may pause while it sends a request body. Streams (gRPC, upgrades, and every body once the
-    /// response has begun) have `stream_idle` instead.
+    /// response has started) use `stream_idle` instead.
     pub request_body: Duration,
     /// How long a whole request may take, from its head to the last byte of its response.
     pub request: Duration,
@@ -27,8 +27,8 @@ pub struct Timeouts {
     pub stream_idle: Duration,
     /// How long a TCP session may stay open while no data moves in either direction.
     pub tcp_idle: Duration,
-    /// How long a UDP session may stay open while no datagram comes in either direction; and how long a target may take
-    /// to answer, if answers are expected.
+    /// How long a UDP session may stay open without a datagram in either direction. Also the response timeout of a
+    /// target, if responses are expected.
     pub udp_idle: Duration,
     /// How long an upgraded connection (WebSocket) may stay open while no data moves in either direction.
     pub tunnel: Duration,
@@ -55,32 +55,32 @@ impl Default for Timeouts {
 /// Limits of an app on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Largest number of open connections of the app; 0 = no limit.
+    /// Maximum number of open connections of the app; 0 = no limit.
     pub max_connections: usize,
-    /// Largest number of open connections of the app from one client address; 0 = no limit.
+    /// Maximum number of open connections of the app from one client address; 0 = no limit.
     pub max_connections_per_source: usize,
-    /// Largest size of a request head, in bytes: request line and header fields together.
+    /// Maximum size of a request head (request line and headers), in bytes.
     pub max_header_bytes: usize,
-    /// Largest size of a request line, in bytes; 16 KiB at most.
+    /// Maximum size of a request line, in bytes; 16 KiB at most.
     pub max_request_line_bytes: u16,
-    /// Largest number of header fields in a request; 100 at most.
+    /// Maximum number of headers in a request; 100 at most.
     pub max_header_fields: u8,
     /// Number of requests after which a client connection is closed gracefully; 0 = no limit. The default, 10,000,
     /// applies to HTTP/1 only, and any other value to all versions.
     pub max_requests_per_connection: u32,
-    /// Largest size of a request body, in bytes; 0 = no limit.
+    /// Maximum size of a request body, in bytes; 0 = no limit.
     pub max_body_bytes: u64,
-    /// Largest number of HTTP requests of the app in progress, over all workers; 0 = no limit. Further requests wait.
+    /// Maximum number of in-flight HTTP requests of the app, across all workers; 0 = no limit. Further requests are queued.
     pub max_in_flight: usize,
-    /// Number of requests and sessions in progress at one address of a target, over all workers, from which on other
-    /// endpoints of the pool are preferred; 0 = off.
+    /// Number of in-flight requests and sessions at one address of a target, across all workers, at which other
+    /// endpoints of the pool become preferred; 0 = off.
     pub target_soft: usize,
-    /// Largest number of requests and sessions in progress at one address of a target, over all workers; 0 = no
-    /// limit. When every endpoint of the pool has as many, further ones wait.
+    /// Maximum number of in-flight requests and sessions at one address of a target, across all workers; 0 = no limit.
+    /// When every endpoint of the pool is at this limit, further ones are queued.
     pub target_hard: usize,
-    /// Largest number of requests and sessions of the app that may wait; 0 = no limit.
+    /// Maximum number of queued requests and sessions of the app; 0 = no limit.
     pub max_pending: usize,
-    /// How long a request or session may wait; zero = not at all.
+    /// How long a request or session may stay queued at a concurrency limit; zero = not at all.
     pub pending_timeout: Duration,
     /// Rate limit per client; `None` = off.
     pub rate: Option<RateConfig>,
@@ -110,19 +110,18 @@ impl Default for Limits {
     }
 }
 
-/// How often a client may send requests to this node. Requests beyond the limit are answered with 429.
+/// Per-client rate limit on this node. Requests over the limit get a 429 response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RateConfig {
-    /// Property that tells clients apart.
+    /// What identifies a client for this limit.
     pub key: RateKey,
-    /// Number of requests that each client may send in the time `per`.
+    /// Number of requests that each client may send in the period `per`.
     pub per_second: u32,
-    /// A second, unless it is said otherwise.
+    /// Period of the rate limit; one second by default.
     pub per: Duration,
     /// Number of requests that a client may send at once after a pause.
     pub burst: u32,
-    /// Largest number of clients that are remembered. A new one then replaces the one that has been silent for
-    /// longest.
+    /// Maximum number of clients that are tracked. Beyond it, a new client evicts one of the least active.
     pub max_keys: usize,
 }
 
@@ -138,12 +137,12 @@ impl Default for RateConfig {
     }
 }
 
-/// Property that tells clients apart for a rate limit.
+/// What identifies a client for a rate limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RateKey {
-    /// Address of the client; an IPv6 address counts by its first 64 bits.
+    /// The client address. IPv6 addresses are grouped by their /64 prefix.
     ClientIp,
-    /// Value of the header field with this name, in lower case. Requests without it count by their address.
+    /// The value of the header with this lower-case name. Requests without it are keyed by client address.
     Header(String),
     /// Name of the route, so that all its clients share one limit.
     Route,

@@ -7,12 +7,12 @@ use std::{path::PathBuf, sync::Arc};
 pub struct LogConfig {
     pub format: LogFormat,
     pub to: LogTo,
-    /// Fields that JSON and logfmt lines have, in this order; empty = all that have a value. A request that comes
-    /// without a trace begins one if [`LogField::TraceId`] is listed.
+    /// Fields of JSON and logfmt lines, in this order; empty = all that have a value. If [`LogField::TraceId`] is
+    /// listed, a request without trace context starts a new trace.
     pub fields: Vec<LogField>,
-    /// Header fields of requests that JSON and logfmt lines have as well, in lower case.
+    /// Request headers to include in JSON and logfmt lines, in lower case.
     pub headers: Vec<String>,
-    /// Share of the requests and sessions that are written, from 0 to 1. Those that failed always are.
+    /// Fraction of requests and sessions that are logged, from 0 to 1. Failures are always logged.
     pub sample: f64,
     /// Whether paths are written with their query.
     pub query: bool,
@@ -34,7 +34,7 @@ impl Default for LogConfig {
     }
 }
 
-/// Form of the lines of an access log.
+/// Format of access log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LogFormat {
     #[default]
@@ -43,7 +43,7 @@ pub enum LogFormat {
     Logfmt,
     /// Common Log Format of web servers.
     Common,
-    /// [`LogFormat::Common`] with `Referer` and `User-Agent` behind it.
+    /// [`LogFormat::Common`] followed by `Referer` and `User-Agent`.
     Combined,
 }
 
@@ -53,15 +53,15 @@ pub enum LogTo {
     /// Nothing is written. The last lines can be read with [`crate::Proxy::watch_log`].
     Nowhere,
     Stdout,
-    /// A file that lines are appended to. It is opened again once its path names another file, or none.
+    /// A file that lines are appended to. It is reopened when it has been rotated or removed.
     File(PathBuf),
     /// The journal of systemd.
     Journal,
-    /// A receiver of syslog messages (RFC 5424) over UDP: `host:port`.
+    /// A syslog server (RFC 5424) over UDP: `host:port`.
     SyslogUdp(String),
-    /// A receiver of syslog messages over TCP, which are sent with their length (RFC 6587 §3.4.1): `host:port`.
+    /// A syslog server over TCP, with octet-counting framing (RFC 6587 §3.4.1): `host:port`.
     SyslogTcp(String),
-    /// A receiver of syslog messages at a datagram socket of this machine, such as `/dev/log`.
+    /// A local syslog daemon on a Unix datagram socket, such as `/dev/log`.
     SyslogUnix(PathBuf),
 }
 
@@ -72,7 +72,7 @@ macro_rules! fields {
         pub enum LogField { $($(#[$doc])* $name,)* }
 
         impl LogField {
-            /// All fields, in the order in which lines have them by default.
+            /// All fields, in their default order.
             pub const ALL: &'static [Self] = &[$(Self::$name,)*];
 
             /// Name of the field in the lines.
@@ -88,7 +88,7 @@ fields! {
     Time "time",
     /// Name of the app.
     App "app",
-    /// Generation of the app that served it.
+    /// Generation of the app that served the request or session.
     Generation "generation",
     /// Name of the node.
     Node "node",
@@ -116,7 +116,7 @@ fields! {
     FirstByte "first_byte_ms",
     /// Address of the last target that was tried.
     Target "target",
-    /// How many times a target was chosen.
+    /// Number of upstream attempts.
     Tries "tries",
     /// TLS version of the client connection.
     Tls "tls",

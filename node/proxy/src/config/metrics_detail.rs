@@ -1,12 +1,12 @@
-//! How much the metrics of an app tell.
+//! The level of detail of an app's metrics.
 
-/// What the metrics of an app tell apart. Each value includes those before it.
+/// The level of detail of an app's metrics. Each level includes the previous ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MetricsDetail {
     #[default]
     App,
-    /// How long requests take, for each route.
+    /// Adds the request duration per route.
     Route,
-    /// Requests and the time until the response, for each target.
+    /// Adds the request count and the response time per target.
     Target,
 }

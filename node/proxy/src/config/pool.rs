@@ -1,10 +1,10 @@
-//! Settings of a pool: its targets, and how they are found, checked and chosen.
+//! Settings of a pool: its targets, DNS resolution, health checks and load balancing.
 
 use std::{path::PathBuf, time::Duration};
 
 use super::{CertificateSource, ProxyVersion, TcpKeepalive};
 
-/// A group of targets, and how traffic is spread over them.
+/// A group of targets, and how traffic is balanced across them.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PoolConfig {
     pub targets: Vec<TargetConfig>,
@@ -14,7 +14,7 @@ pub struct PoolConfig {
     /// Circuit breaker for endpoints; `None` = off.
     pub breaker: Option<BreakerConfig>,
     pub check: CheckConfig,
-    /// Largest number of idle connections to keep open, per worker and endpoint.
+    /// Maximum number of idle connections to keep open, per worker and endpoint.
     pub max_idle: usize,
     /// Number of connections to open in advance, TLS handshake included, per worker and endpoint; 0 = none. They are
     /// replaced as they are used or closed, count towards `max_idle`, and are only for HTTP ports. With HTTP/2 there
@@ -23,16 +23,15 @@ pub struct PoolConfig {
     /// How long an upstream connection may sit idle before it is closed.
     pub idle_timeout: Duration,
     pub tcp_keepalive: TcpKeepalive,
-    /// Version of the PROXY header that names the client at the start of each upstream connection; `None` = no
-    /// header.
+    /// Version of the PROXY header that is sent at the start of each upstream connection; `None` = no header.
     pub send_proxy: Option<ProxyVersion>,
     /// Version of HTTP for requests to endpoints.
     pub protocol: UpstreamProtocol,
     /// TLS for upstream connections; `None` = unencrypted.
     pub tls: Option<UpstreamTls>,
-    /// Whether `tls` believes any certificate. The connections are encrypted then, but nobody knows with whom.
+    /// Whether `tls` skips certificate verification. Connections are then encrypted, but the upstream is not authenticated.
     pub accepts_any_certificate: bool,
-    /// Whether TCP sessions end when the checks take their endpoint out.
+    /// Whether TCP sessions are closed when health checks mark their endpoint down.
     pub closes_sessions: bool,
 }
 
@@ -80,15 +79,15 @@ pub enum UpstreamProtocol {
 /// Settings for TLS between the proxy and endpoints.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UpstreamTls {
-    /// Server name to ask for and to expect in the endpoint's certificate. `None`: the host of the target as written.
+    /// Server name to send (SNI) and to verify in the endpoint's certificate. `None`: the target's configured host.
     pub server_name: Option<String>,
-    /// PEM file of the certificate authorities that are trusted; empty = those that the machine trusts.
+    /// PEM file of the trusted CAs; empty = the system's trust store.
     pub ca: PathBuf,
-    /// Client certificate for endpoints that ask for one.
+    /// Client certificate for endpoints that request one (mTLS).
     pub identity: Option<CertificateSource>,
 }
 
-/// One target of a pool. A host name may stand for several endpoints.
+/// One target of a pool. A host name may resolve to several endpoints.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TargetConfig {
     /// Address in one of the forms `host:port`, `1.2.3.4:port`, `[::1]:port`, `srv:_service._proto.name`,
@@ -109,12 +108,12 @@ impl TargetConfig {
     }
 }
 
-/// How sessions and requests are spread over the endpoints of a pool.
+/// How sessions and requests are balanced across the endpoints of a pool.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BalanceConfig {
     /// Name of the strategy: one of [`crate::Strategies`], including those that the embedding program registered.
     pub strategy: String,
-    /// Property of the client or request that strategies with hashing use.
+    /// Hash key for hash-based strategies.
     pub hash_on: HashOn,
     /// How long a new endpoint, or one that is available again, takes to reach its full share; zero = at once.
     pub slow_start: Duration,
@@ -137,15 +136,15 @@ impl Default for BalanceConfig {
     }
 }
 
-/// Rules for ejecting endpoints that fail real sessions and requests: the endpoint is not reached, does not answer,
-/// breaks off, or answers with 502, 503 or 504. Applies with and without health checks.
+/// Outlier detection: ejects endpoints that fail real sessions and requests. A failure is a connect error, a timeout, a
+/// reset, or a 502, 503 or 504 response. Applies with and without health checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OutlierConfig {
-    /// Number of failures in a row, over all workers, that eject an endpoint; 0 = off.
+    /// Number of consecutive failures, across all workers, that eject an endpoint; 0 = off.
     pub consecutive_failures: u32,
-    /// How long the first ejection lasts. Each further ejection in a row lasts longer, up to five minutes.
+    /// How long the first ejection lasts. Each consecutive ejection lasts longer, up to five minutes.
     pub ejection: Duration,
-    /// Largest percentage of the endpoints that may be ejected at the same time. There is always one left.
+    /// Maximum percentage of the endpoints that may be ejected at the same time. At least one always remains.
     pub max_ejected: u32,
 }
 
@@ -159,13 +158,13 @@ impl Default for OutlierConfig {
 /// [`OutlierConfig`] and every 5xx.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BreakerConfig {
-    /// Percentage of errors from which on the endpoint gets no more traffic.
+    /// Error percentage at which the breaker opens and the endpoint gets no more traffic.
     pub error_percent: u32,
     /// Time over which errors are counted, in ten buckets.
     pub window: Duration,
-    /// Smallest number of requests in the window from which anything is concluded.
+    /// Minimum number of requests in the window before the breaker can open.
     pub min_requests: u32,
-    /// How long the endpoint gets no traffic before a few requests may try it again.
+    /// How long the breaker stays open before it lets a few trial requests through.
     pub open_for: Duration,
 }
 
@@ -180,13 +179,13 @@ impl Default for BreakerConfig {
     }
 }
 
-/// Property that tells requests apart for hashing. TCP sessions are always hashed by client address.
+/// The part of a request that is used as the hash key. TCP sessions are always hashed by client address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HashOn {
     ClientIp,
-    /// Value of the header field with this name, in lower case. Requests without it are spread at random.
+    /// Value of the header with this lower-case name. Requests without it are distributed at random.
     Header(String),
-    /// Value of the cookie with this name. Requests without it are spread at random.
+    /// Value of the cookie with this name. Requests without it are distributed at random.
     Cookie(String),
     /// Path of the request, without the query.
     Path,
@@ -197,11 +196,11 @@ pub enum HashOn {
 pub struct ResolveConfig {
     pub mode: ResolveMode,
     pub family: Family,
-    /// Shortest time for which an answer is used, even if the name server allows less.
+    /// Minimum time that a DNS answer is cached, even if its TTL is shorter.
     pub min_ttl: Duration,
-    /// Longest time for which an answer is used, even if the name server allows more.
+    /// Maximum time that a DNS answer is cached, even if its TTL is longer.
     pub max_ttl: Duration,
-    /// How long the last good answer stays in use while the name cannot be resolved.
+    /// How long the last successful DNS answer stays in use while resolution fails.
     pub stale: Duration,
 }
 
@@ -217,12 +216,12 @@ impl Default for ResolveConfig {
     }
 }
 
-/// Choice of the addresses of a host name that are used.
+/// Which of the addresses of a host name are used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResolveMode {
     /// Every address is an endpoint of its own.
     All,
-    /// The name stands for one host, reached by one address of each family.
+    /// The name is treated as a single host, reached through one address of each family.
     First,
 }
 
@@ -240,14 +239,14 @@ pub struct CheckConfig {
     pub kind: CheckKind,
     /// Port to check; `None` = the target's own port.
     pub port: Option<u16>,
-    /// Time between two checks, varied at random by ±10 %.
+    /// Time between two checks, with ±10 % jitter.
     pub interval: Duration,
     /// How long a check may take.
     pub timeout: Duration,
-    /// Number of checks in a row that must pass before an endpoint is available again. The very first check decides
-    /// alone.
+    /// Number of consecutive checks that must pass before an endpoint is marked up again. The very first check alone
+    /// sets the initial state.
     pub rise: u32,
-    /// Number of checks in a row that must fail before an endpoint is taken out.
+    /// Number of consecutive checks that must fail before an endpoint is marked down.
     pub fall: u32,
 }
 
@@ -276,8 +275,8 @@ pub enum CheckKind {
     Udp {
         /// Content of the datagram.
         send: String,
-        /// Text that the answer must contain. Empty: the check passes unless the endpoint says that nothing listens
-        /// there, whether it answers or not.
+        /// Text that the response must contain. Empty: the check passes with or without a response, unless the port is
+        /// reported unreachable.
         expect: String,
     },
     /// Sends a GET request.
@@ -288,9 +287,9 @@ pub enum CheckKind {
         /// Status codes that pass, as inclusive ranges.
         expect: Vec<(u16, u16)>,
     },
-    /// Asks the endpoint for its health with `grpc.health.v1`, over HTTP/2.
+    /// Calls the endpoint's `grpc.health.v1` service over HTTP/2.
     Grpc {
-        /// Name of the service to ask about; empty = the server as a whole.
+        /// Name of the service to check; empty = the server as a whole.
         service: String,
     },
 }

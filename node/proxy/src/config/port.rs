@@ -16,13 +16,13 @@ use crate::certificate::{select::Request, store::Store};
 pub enum Protocol {
     Tcp,
     Http,
-    /// HTTP/3, which goes over UDP and always has TLS; see [`PortConfig::http3`].
+    /// HTTP/3, which runs over UDP and always uses TLS; see [`PortConfig::http3`].
     Http3,
     Udp,
 }
 
 impl Protocol {
-    /// Returns what carries the protocol.
+    /// Returns the transport protocol that this protocol runs over.
     pub fn transport(self) -> TransportProtocol {
         match self {
             Protocol::Tcp | Protocol::Http => TransportProtocol::Tcp,
@@ -30,7 +30,7 @@ impl Protocol {
         }
     }
 
-    /// Whether clients send requests.
+    /// Whether this is a version of HTTP.
     pub fn is_http(self) -> bool {
         match self {
             Protocol::Tcp | Protocol::Udp => false,
@@ -39,7 +39,7 @@ impl Protocol {
     }
 }
 
-/// What carries the data of a port. A TCP and a UDP port with the same number are two ports.
+/// Transport protocol of a port. A TCP and a UDP port with the same number are different ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum TransportProtocol {
     Tcp,
@@ -49,29 +49,29 @@ pub enum TransportProtocol {
 /// A port that an app listens on.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PortConfig {
-    /// Address to listen on. `::` takes IPv4 and IPv6 (only IPv4 where the kernel has no IPv6).
+    /// Address to listen on. `::` accepts IPv4 and IPv6 (only IPv4 if the kernel has no IPv6).
     pub address: IpAddr,
     pub port: u16,
     pub protocol: Protocol,
-    /// Largest number of open connections on this port; 0 = no limit of its own.
+    /// Maximum number of open connections on this port; 0 = no per-port limit.
     pub max_connections: usize,
     /// TLS that this port terminates; `None`: connections are not decrypted.
     pub tls: Option<TlsConfig>,
     /// Whether connections to this port begin with a PROXY header.
     pub proxy_protocol: ProxyProtocol,
-    /// Load balancers that are trusted to name their clients in a PROXY header, `X-Forwarded-…` or `Forwarded`. What
-    /// other senders say there is ignored or replaced.
+    /// Load balancers that are trusted to report the client address in a PROXY header, `X-Forwarded-…` or `Forwarded`.
+    /// From other peers, these headers are ignored or replaced.
     pub trusted_proxies: Vec<IpNet>,
     /// Host names that this app serves on the port, written as in [`super::RouteConfig::hosts`]: the host of an HTTP request
     /// or the server name of a TLS connection. Other apps may share the port under other names. Empty: the hosts of
     /// the routes, if every route has some and there is no pool `default`; otherwise every name that no other app
     /// claims.
     pub hosts: Vec<String>,
-    /// HTTPS port that every request is redirected to, with status 308 and otherwise the same address. `None` =
+    /// HTTPS port that every request is redirected to, with status 308 and an otherwise unchanged URL. `None` =
     /// requests are served.
     pub redirect_https: Option<u16>,
-    /// Number of datagrams with which a target answers each datagram of a client, for UDP. Each datagram is then a
-    /// request of its own, and ends with its last answer. 0 = not known: all datagrams of a client belong to one
+    /// For UDP: the number of response datagrams expected for each client datagram. Each client datagram is then a
+    /// separate request, which ends with its last response. 0 = unknown: all datagrams of a client belong to one
     /// session, until [`super::Timeouts::udp_idle`].
     pub answers: u32,
     /// Options of the listening sockets.
@@ -96,8 +96,8 @@ impl PortConfig {
         }
     }
 
-    /// Returns the port for HTTP/3 beside this one, with the same number and settings. An app that has both tells its
-    /// clients on this port about the other one (`Alt-Svc`). This port must end TLS.
+    /// Returns the matching HTTP/3 port, with the same number and settings. An app that has both advertises HTTP/3 on
+    /// this port with `Alt-Svc`. This port must terminate TLS.
     pub fn http3(&self) -> Self {
         let tls = self.tls.as_ref().map(|tls| TlsConfig {
             min_version: TlsVersion::V13,
@@ -149,35 +149,35 @@ impl Default for SocketOptions {
 /// Whether connections to a port begin with a PROXY header.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ProxyProtocol {
-    /// No connection does.
+    /// No PROXY header is read.
     #[default]
     Off,
-    /// Connections from trusted proxies may begin with one, so that a proxy can start to send headers while clients
-    /// keep coming. Headers from anybody else are not read.
+    /// Connections from trusted proxies may begin with a PROXY header, so that a load balancer can enable it without
+    /// downtime. PROXY headers from other peers are not parsed.
     Accept,
-    /// Every connection must begin with one, and only trusted proxies may connect.
+    /// Every connection must begin with a PROXY header, and only trusted proxies may connect.
     Require,
 }
 
 /// Settings for TLS that the proxy terminates.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TlsConfig {
-    /// Certificates to choose from by server name. The first one is for clients that ask for none of the names.
+    /// Certificates to select from by SNI. The first is the default for clients that send no matching server name.
     pub certificates: Vec<CertificateSource>,
-    /// Oldest version of TLS that clients may use.
+    /// Minimum TLS version that clients may use.
     pub min_version: TlsVersion,
     /// Application protocols (ALPN) offered to clients, the preferred one first; empty: none is negotiated.
     pub alpn: Vec<String>,
-    /// PEM file of certificate authorities. Clients must show a certificate that one of them issued; `None` = none is
-    /// asked for.
+    /// PEM file of client CAs (mTLS). Clients must present a certificate that one of them issued; `None` = no client
+    /// certificate is requested.
     pub client_ca: Option<PathBuf>,
-    /// Whether clients may come without a certificate although there is a `client_ca`.
+    /// Whether a client certificate is required or optional when `client_ca` is set.
     pub client_auth: ClientAuth,
-    /// File of certificate revocation lists, in PEM or DER. Certificates of clients that one of them lists are refused.
+    /// File of certificate revocation lists (CRLs), in PEM or DER. Client certificates that they list are rejected.
     pub client_crl: Option<PathBuf>,
 }
 
-/// Whether clients need a certificate. One that they present must be valid in both modes.
+/// Whether clients must present a certificate. A presented certificate must be valid in both modes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ClientAuth {
     #[default]
@@ -185,7 +185,7 @@ pub enum ClientAuth {
     Optional,
 }
 
-/// Location of certificates and their keys. The files are read again when they change.
+/// Location of certificates and their keys. Files are reloaded when they change.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum CertificateSource {
     /// Two PEM files: the certificate with its chain, and its key.
@@ -198,8 +198,8 @@ pub enum CertificateSource {
     FirstOf(Vec<CertificateSource>),
     /// The certificate of this name in a store.
     Stored { store: Store, name: String },
-    /// For each host, what a store has for `request` at the time of the handshake. `hosts` are in lower case and may be
-    /// wildcards; with [`Request::Any`], other server names are looked up as well.
+    /// For each host, the best certificate in a store for `request`, selected during the handshake. `hosts` are in
+    /// lower case and may be wildcards; with [`Request::Any`], other server names are looked up as well.
     ByHost { store: Store, request: Request, hosts: Arc<[String]> },
 }
 
@@ -223,7 +223,7 @@ pub struct TcpKeepalive {
 }
 
 impl TcpKeepalive {
-    /// Converts the settings for a socket; `None` = off. The kernel refuses zeroes, so a value of zero keeps its
+    /// Converts the settings for `socket2`; `None` = off. The kernel rejects zeroes, so a zero value keeps the kernel's
     /// default.
     pub(crate) fn to_socket2(&self) -> Option<socket2::TcpKeepalive> {
         let TcpKeepalive { idle, interval, count } = *self;

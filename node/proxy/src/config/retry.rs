@@ -1,23 +1,23 @@
-//! Settings that say when a request is sent more than once.
+//! Retry and hedging settings.
 
 use std::time::Duration;
 
-/// When an HTTP request is tried again. It never is once any part of a response was sent to the client.
+/// Retry policy for HTTP requests. A request is never retried once any part of a response was sent to the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RetryConfig {
-    /// Largest number of attempts, the first included; 1 = no retry.
+    /// Maximum number of attempts, including the first; 1 = no retry.
     pub attempts: u32,
     /// Failures that lead to a retry.
     pub on: Vec<RetryOn>,
     /// How long each attempt may wait for a response head; zero = [`super::Timeouts::response_header`].
     pub per_try_timeout: Duration,
-    /// Longest pause before the first retry, and before any retry. Each pause is random, and its upper limit doubles
-    /// from retry to retry.
+    /// Maximum backoff before the first retry, and before any retry. Each delay is random, and its upper bound doubles
+    /// with every retry.
     pub backoff: (Duration, Duration),
-    /// Largest percentage of the requests of the last ten seconds that may be retries. A few retries are always
-    /// allowed.
+    /// Retry budget: the maximum percentage of the requests of the last ten seconds that may be retries. A few retries
+    /// are always allowed.
     pub budget_percent: u32,
-    /// Methods that may be repeated although an endpoint may have acted on the request.
+    /// Methods that may be retried even though an endpoint may have processed the request.
     pub methods: RetryMethods,
     /// Hedging of slow requests; `None` = off.
     pub hedge: Option<HedgeConfig>,
@@ -41,32 +41,32 @@ impl Default for RetryConfig {
 /// without a body.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HedgeConfig {
-    /// How long to wait for a response head before asking another endpoint, and again before each further one.
+    /// How long to wait for a response head before each hedged request to another endpoint.
     pub after: Duration,
-    /// Largest number of additional endpoints to ask.
+    /// Maximum number of hedged requests in addition to the original one.
     pub max: u32,
 }
 
-/// A kind of failure after which a request may be tried again.
+/// A kind of failure after which a request may be retried.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RetryOn {
     /// No endpoint could be reached.
     Connect,
-    /// An HTTP/2 endpoint said that it had not begun to process the request.
+    /// An HTTP/2 endpoint refused the stream without processing the request.
     RefusedStream,
     /// The endpoint closed the connection before it sent a response.
     Reset,
     /// No response arrived in time.
     Timeout,
-    /// The endpoint answered with 502, 503 or 504.
+    /// The endpoint responded with 502, 503 or 504.
     GatewayError,
-    /// The endpoint answered with any 5xx.
+    /// The endpoint responded with any 5xx.
     ServerError,
-    /// The endpoint answered with this status code.
+    /// The endpoint responded with this status code.
     Status(u16),
 }
 
-/// Requests that may be repeated even though an endpoint may have acted on them.
+/// Which requests may be retried even though an endpoint may have processed them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RetryMethods {
     Idempotent,

@@ -1,10 +1,10 @@
-//! Routes: which HTTP requests each one takes, and what happens to them.
+//! HTTP routes: match conditions, destinations and rewrites.
 
 use std::time::Duration;
 
 use super::HashOn;
 
-/// One route for HTTP requests. It takes a request that meets all of its conditions.
+/// One route for HTTP requests. It matches a request that meets all of its conditions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RouteConfig {
     /// Name of the route. It becomes a metric label, so it comes from the user's file and never from a client.
@@ -14,9 +14,9 @@ pub struct RouteConfig {
     pub hosts: Vec<String>,
     /// Condition on the path; `None`: any path.
     pub path: Option<PathMatch>,
-    /// Methods that the route takes. Empty: any method.
+    /// Methods that the route matches. Empty: any method.
     pub methods: Vec<String>,
-    /// Conditions on header fields, as the client sent them; names in any case. All of them must match.
+    /// Conditions on request headers, as the client sent them; names are case-insensitive. All of them must match.
     pub headers: Vec<ValueMatch>,
     /// Conditions on query parameters, compared byte for byte as they were sent. All of them must match.
     pub query: Vec<ValueMatch>,
@@ -29,15 +29,15 @@ pub struct RouteConfig {
     pub timeout: Option<Duration>,
     /// Changes to the path before the request goes to an endpoint.
     pub rewrite: RewriteConfig,
-    /// Changes to the header fields of requests, before they go to an endpoint.
+    /// Changes to request headers before the request is forwarded.
     pub request_headers: EditConfig,
-    /// Changes to the header fields of responses from endpoints, except informational responses and protocol upgrades.
+    /// Changes to the headers of upstream responses, except informational responses and protocol upgrades.
     pub response_headers: EditConfig,
-    /// Copies of the requests for another pool; `None` = no copies.
+    /// Mirroring of requests to another pool; `None` = off.
     pub mirror: Option<MirrorConfig>,
-    /// Whether the route takes CONNECT requests (HTTP/1.1) as well. They open a tunnel to the chosen endpoint once that
-    /// agrees. Needs endpoints as its destination and requests without a path, so it excludes `path`, a reply of our
-    /// own, and `mirror`.
+    /// Whether the route also matches CONNECT requests (HTTP/1.1). They open a tunnel to the chosen endpoint once it
+    /// accepts. CONNECT needs an upstream and has no path, so this cannot be combined with `path`, a direct response or
+    /// redirect, or `mirror`.
     pub connect: bool,
 }
 
@@ -52,25 +52,24 @@ pub enum PathMatch {
     Regex(String),
 }
 
-/// Condition on a header field or query parameter. Where one occurs several times, a single occurrence that matches is
-/// enough.
+/// Condition on a header or query parameter. If it occurs several times, one matching occurrence is enough.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ValueMatch {
     pub name: String,
     pub value: StringMatch,
 }
 
-/// Condition on a value.
+/// Condition on the value of a header or query parameter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StringMatch {
     Exact(String),
-    /// `true`: the field or parameter is there, whatever its value. `false`: it is not there.
+    /// `true`: the header or parameter is present, with any value. `false`: it is absent.
     Present(bool),
     /// The regular expression matches anywhere in the value, unless it is anchored.
     Regex(String),
 }
 
-/// Destination of the requests that a route takes.
+/// Destination of the requests that a route matches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RouteTo {
     /// One pool: a key of [`super::AppConfig::pools`].
@@ -80,29 +79,28 @@ pub enum RouteTo {
     Redirect(RedirectConfig),
 }
 
-/// Several pools, each with a share of the requests.
+/// A weighted traffic split across several pools.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SplitConfig {
     /// Keys of [`super::AppConfig::pools`] with their weights. At least one weight is not 0.
     pub pools: Vec<(String, u32)>,
-    /// Property by which requests stick to a pool: those that have it in common go to the same pool, as long as the
-    /// weights stay the same. `None`: each request is drawn anew.
+    /// Key for sticky routing: requests with the same key go to the same pool, as long as the weights stay the same.
+    /// `None`: the pool is chosen at random for each request.
     pub sticky: Option<HashOn>,
 }
 
-/// Copies of requests for another pool. A copy is sent once the whole request has arrived; nothing waits for its
-/// response.
+/// Request mirroring to another pool. The copy is sent once the whole request has arrived; its response is not awaited.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MirrorConfig {
     /// Pool that gets the copies: a key of [`super::AppConfig::pools`].
     pub pool: String,
     /// Percentage of the requests to copy, 0 to 100.
     pub percent: u8,
-    /// Largest request body to copy, in bytes. A request with a longer body is not copied.
+    /// Maximum size of a mirrored request body, in bytes. A request with a larger body is not mirrored.
     pub body_bytes_max: u64,
 }
 
-/// A response that the proxy sends itself, without asking an endpoint.
+/// A direct response, which the proxy sends without contacting an endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RespondConfig {
     /// Status code, 200 to 599.
@@ -111,15 +109,15 @@ pub struct RespondConfig {
     pub body: String,
 }
 
-/// A redirect. Parts of the address that are not set here are those of the request, query included.
+/// A redirect. URL parts that are not set here are taken from the request, including the query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RedirectConfig {
     /// Status code: 301, 302, 303, 307 or 308.
     pub status: u16,
-    /// Scheme of the new address, `http` or `https`.
+    /// Scheme of the redirect URL, `http` or `https`.
     pub scheme: Option<String>,
     pub host: Option<String>,
-    /// Port of the new address. `None`: the port of the request, or the default port if `scheme` or `host` is set.
+    /// Port of the redirect URL. `None`: the port of the request, or the default port if `scheme` or `host` is set.
     pub port: Option<u16>,
     /// Path that replaces the whole path of the request.
     pub path: Option<String>,
@@ -131,20 +129,20 @@ pub struct RewriteConfig {
     /// Prefix to remove, in whole segments. A path that does not begin with it keeps its segments.
     pub strip_prefix: Option<String>,
     pub add_prefix: Option<String>,
-    /// Regular expression for a part of the path, and what takes its place, in which `$1` is the first group.
+    /// Regular expression for a part of the path, and its replacement, in which `$1` is the first capture group.
     pub replace: Option<(String, String)>,
 }
 
-/// Changes to header fields: some are removed, then others are added. Fields about framing and the connection cannot be
-/// changed.
+/// Header changes: removals are applied first, then additions. Framing and connection headers cannot be changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EditConfig {
-    /// Fields to set, with name and value. They replace all fields of the same name. In values for requests `{client_ip}`,
-    /// `{host}`, `{method}`, `{path}` and `{scheme}` stand for what the client asked.
+    /// Headers to set, as name and value. They replace all headers of the same name. In request header values,
+    /// `{client_ip}`, `{host}`, `{method}`, `{path}` and `{scheme}` are replaced with the values of the client's
+    /// request.
     pub set: Vec<(String, String)>,
-    /// Fields to add, with name and value. Existing fields of the same name stay.
+    /// Headers to add, as name and value. Existing headers of the same name are kept.
     pub add: Vec<(String, String)>,
-    /// Names of the fields to remove.
+    /// Names of the headers to remove.
     pub remove: Vec<String>,
 }
 

@@ -1,9 +1,9 @@
-//! Settings of the traces of an app.
+//! Request tracing settings of an app.
 
-/// Traces of an app's requests, while somebody takes them, see [`crate::Proxy::traces`].
+/// Tracing of an app's requests. Active only while a consumer collects the spans; see [`crate::Proxy::traces`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct TraceConfig {
-    /// Share of the requests that come without a trace and begin one, from 0 to 1. For the others their sender has
-    /// decided.
+    /// Fraction of the requests without trace context that start a new trace, from 0 to 1. Other requests follow the
+    /// caller's sampling decision.
     pub sample: f64,
 }

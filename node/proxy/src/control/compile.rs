@@ -1,4 +1,4 @@
-//! Turns a configuration into a generation. Everything that can be wrong with a configuration is found here.
+//! Validates a configuration and compiles it into a generation. All configuration errors are detected here.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -46,15 +46,13 @@ use crate::{
     worker::Worker,
 };
 
-/// Largest size of a configuration in its canonical form, in bytes. The longest possible spec takes about a quarter of
-/// it.
+/// Maximum size of a configuration in its canonical form, in bytes. The largest possible spec needs about a quarter of it.
 const COMPILED_BYTES_MAX: usize = 16 << 20;
 
-/// Function that is called when one of an app's targets has changed: with the name of the app, and with what happened
-/// in words.
+/// Callback for a change in an app's targets. It gets the name of the app and descriptions of the changes.
 type OnChange = Arc<dyn Fn(&Arc<str>, &[String]) + Send + Sync>;
 
-/// The things from outside that compiling needs.
+/// The proxy-wide settings and services that are needed to compile a generation.
 pub(crate) struct Compiler<'a> {
     pub(crate) workers: usize,
     pub(crate) strategies: &'a Strategies,
@@ -64,11 +62,11 @@ pub(crate) struct Compiler<'a> {
     pub(crate) zone: Option<&'a str>,
     /// Resolver for the names of targets; `None` = the resolver of the system.
     pub(crate) resolver: Option<&'a Arc<Resolver>>,
-    /// The tasks that resolve and check are spawned here.
+    /// Tracks the DNS resolution and health check tasks.
     pub(crate) tasks: &'a TaskTracker,
     pub(crate) runtime: &'a tokio::runtime::Handle,
     pub(crate) on_change: OnChange,
-    /// Tells the workers to open connections of a pool in advance.
+    /// Makes the workers open connections to a pool in advance.
     pub(crate) preconnect: Arc<dyn Fn(Weak<RunningPool>) + Send + Sync>,
 }
 
@@ -78,7 +76,7 @@ impl Compiler<'_> {
     }
 }
 
-/// A pool whose targets are resolved and checked. Generations of an app with the same settings share it.
+/// A pool whose targets are being resolved and health-checked. Generations of an app with the same settings share it.
 pub(crate) struct RunningPool {
     app: Arc<str>,
     name: String,
@@ -95,7 +93,7 @@ impl RunningPool {
         worker.endpoint(&self.app, endpoint, &self.config, self.transport.as_ref())
     }
 
-    /// Replaces weights of targets, for the sessions and requests to come.
+    /// Overrides target weights for new sessions and requests.
     pub(super) fn set_weights(&self, weights: &Arc<Weights>, compiler: &Compiler<'_>) {
         let _runtime_guard = compiler.runtime.enter();
         let layout = compiler.strategies.layout(&self.config.balance.strategy);
@@ -108,7 +106,7 @@ impl RunningPool {
     }
 }
 
-/// Things that all generations of an app share.
+/// Per-app limits and state that a new generation shares with the app's other generations.
 pub(crate) struct AppResources {
     pub(crate) connection_limit: Arc<ConnectionLimit>,
     pub(crate) membership: Arc<Membership>,
@@ -120,7 +118,7 @@ pub(crate) struct AppResources {
     pub(crate) weights: Arc<Weights>,
 }
 
-/// A configuration without errors, with everything that was computed from it. The proxy does not know about it yet.
+/// A validated and compiled configuration that has not been prepared on the proxy yet.
 #[derive(Clone)]
 pub struct Compiled {
     /// The configuration without its routes, which are in `router`.
@@ -149,10 +147,10 @@ pub(crate) fn check(
     let invalid = |reason: String| Err(PrepareError::Invalid(reason));
     let mut seen = BTreeSet::new();
     if let Some(PortKey { port, .. }) = port_keys(&config).find(|key| !seen.insert(*key)) {
-        return invalid(format!("port {port} is named twice"));
+        return invalid(format!("port {port} is listed twice"));
     }
     if let Some(port) = config.ports.iter().find(|port| port.port == 0) {
-        return invalid(format!("port 0 of {} is not a port to listen on", port.address));
+        return invalid(format!("cannot listen on port 0 of {}", port.address));
     }
     let has_http = config.ports.iter().any(|port| port.protocol.is_http());
     let has_udp = config.ports.iter().any(|port| port.protocol == Protocol::Udp);
@@ -170,25 +168,25 @@ pub(crate) fn check(
             return invalid(format!("port {}: HTTP/3 needs TLS with the protocol `h3`", port.port));
         }
         if port.proxy_protocol != ProxyProtocol::Off && port.trusted_proxies.is_empty() {
-            return invalid(format!("port {} takes PROXY headers from nobody", port.port));
+            return invalid(format!("port {} accepts PROXY headers but has no trusted proxies", port.port));
         }
         if let Some(host) = port.hosts.iter().find(|host| !is_host_pattern(host)) {
             return invalid(format!(
-                "port {}: `{host}` is no host name, and neither `*.` nor `.*` with one",
+                "port {}: `{host}` is not a host name or a wildcard such as `*.example.com` or `api.*`",
                 port.port
             ));
         }
     }
     for (name, pool) in &config.pools {
         if pool.send_proxy.is_some() && (has_http || pool.tls.is_some()) {
-            return invalid(format!("pool `{name}`: PROXY headers are sent for TCP ports, and in the clear"));
+            return invalid(format!("pool `{name}`: PROXY headers require TCP ports and no upstream TLS"));
         }
         let is_auth_pool = config.access.grpc.as_ref().is_some_and(|grpc| grpc.pool == *name);
         if pool.warm > 0 && !has_http {
-            return invalid(format!("pool `{name}`: connections are opened ahead for HTTP ports"));
+            return invalid(format!("pool `{name}`: warm connections require an HTTP port"));
         }
         if pool.protocol == UpstreamProtocol::Http2 && has_tcp && !is_auth_pool {
-            return invalid(format!("pool `{name}`: HTTP/2 is for HTTP ports"));
+            return invalid(format!("pool `{name}`: HTTP/2 requires all ports to be HTTP"));
         }
         let strategy = &pool.balance.strategy;
         if strategies.get(strategy).is_none() {
@@ -199,7 +197,7 @@ pub(crate) fn check(
         return invalid(format!("there is no layer `{unknown}`"));
     }
     if !config.filters.is_empty() && has_tcp {
-        return invalid("filters are for HTTP ports, and a port is not HTTP".to_owned());
+        return invalid("filters require all ports to be HTTP".to_owned());
     }
     for page in &config.error_pages {
         error_page::validate(page).map_err(PrepareError::Invalid)?;
@@ -208,49 +206,53 @@ pub(crate) fn check(
     let grpc = config.access.grpc.as_ref().map(|grpc| &grpc.pool);
     for name in forward.into_iter().chain(grpc) {
         if !config.pools.contains_key(name) {
-            return invalid(format!("access: there is no pool `{name}` to ask"));
+            return invalid(format!("access: the auth service's pool `{name}` does not exist"));
         }
     }
     let AccessConfig { allow: _, deny: _, basic, jwt, forward, grpc, signer } = &config.access;
     let has_auth =
         basic.is_some() || jwt.is_some() || forward.is_some() || grpc.is_some() || signer.is_some();
     if has_auth && has_tcp {
-        return invalid("access: only requests can be looked at, and a port is not HTTP".to_owned());
+        return invalid("access: authentication and signing require all ports to be HTTP".to_owned());
     }
     let (digest, bytes) = digest(&config);
     if bytes > COMPILED_BYTES_MAX {
-        return invalid(format!("it is {bytes} bytes long, and at most {COMPILED_BYTES_MAX} are served"));
+        return invalid(format!(
+            "configuration is too large: {bytes} bytes, the limit is {COMPILED_BYTES_MAX}"
+        ));
     }
     crate::files::preflight(&config).map_err(PrepareError::Invalid)?;
     let router = Arc::new(router(&config).map_err(PrepareError::Invalid)?);
     let filters = filters.get_or_start(&config, workers).map_err(PrepareError::Invalid)?;
     let claims = config.ports.iter().map(|port| HostClaims::of(&config, port)).collect();
-    // The routes are dropped, because the router has them, and many routes are most of an app's memory.
+    // Drop the routes: the router has them, and with many routes they are most of an app's memory.
     let config = AppConfig { routes: Vec::new(), ..config };
     Ok(Compiled { config, router, claims, filters, digest })
 }
 
-/// Refuses what UDP does not have.
+/// Rejects settings that UDP ports do not support.
 fn check_udp(config: &AppConfig) -> Result<(), String> {
     if cfg!(not(target_os = "linux")) {
-        return Err("UDP ports are served on Linux only".to_owned());
+        return Err("UDP ports are supported only on Linux".to_owned());
     }
     for port in config.ports.iter().filter(|port| port.protocol == Protocol::Udp) {
         let number = port.port;
         if port.tls.is_some() || port.redirect_https.is_some() || !port.hosts.is_empty() {
-            return Err(format!("port {number} is UDP: it has no TLS, no hosts and no redirects"));
+            return Err(format!("port {number} is UDP, which does not support TLS, hosts or redirects"));
         }
         if port.proxy_protocol != ProxyProtocol::Off || !port.trusted_proxies.is_empty() {
-            return Err(format!("port {number} is UDP: nobody names its clients"));
+            return Err(format!(
+                "port {number} is UDP, which does not support PROXY headers or trusted proxies"
+            ));
         }
     }
     for (name, pool) in &config.pools {
         if pool.tls.is_some() || pool.send_proxy.is_some() {
-            return Err(format!("pool `{name}`: there is no TLS and no PROXY header over UDP"));
+            return Err(format!("pool `{name}`: TLS and PROXY headers are not supported over UDP"));
         }
         if let Some(file) = pool.targets.iter().find(|target| is_unix_socket(&target.address)) {
             return Err(format!(
-                "pool `{name}`: {} is a socket file, which UDP does not reach",
+                "pool `{name}`: {} is a Unix socket, which is not supported for UDP",
                 file.address
             ));
         }
@@ -258,9 +260,9 @@ fn check_udp(config: &AppConfig) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the SHA-256 and the length of everything that a generation does. The input is the `Debug` form, which
-/// contains every field, so that none can be forgotten, and all maps are sorted. This form may change with the version
-/// of the program: nodes compare what they serve with what they compiled themselves, never with each other.
+/// Returns the SHA-256 and the length of a configuration's `Debug` output. That output contains every field, so none
+/// can be missed, and all maps are sorted. It may change between versions: a node compares what it serves with what it
+/// compiled itself, never with other nodes.
 fn digest(config: &AppConfig) -> ([u8; 32], usize) {
     struct Sink(Sha256, usize);
     impl std::fmt::Write for Sink {
@@ -271,11 +273,11 @@ fn digest(config: &AppConfig) -> ([u8; 32], usize) {
         }
     }
     let mut sink = Sink(Sha256::new(), 0);
-    std::fmt::write(&mut sink, format_args!("{config:?}")).expect("a hash takes any text");
+    std::fmt::write(&mut sink, format_args!("{config:?}")).expect("writing to a hasher cannot fail");
     (sink.0.finalize().into(), sink.1)
 }
 
-/// Makes the generation `uid`, and starts those of its pools that no other generation runs already.
+/// Builds the generation `uid`, and starts those of its pools that no other generation is already running.
 pub(crate) fn compile(
     uid: u64,
     compiled: &Compiled,
@@ -360,8 +362,8 @@ fn router(config: &AppConfig) -> Result<Router, String> {
     ))
 }
 
-/// The ports of an app that a target of the pool may lead back to. Those of HTTP are not among them: there a request may
-/// come back with another path, and is counted on its way.
+/// Returns the app's own ports that a target of the pool could loop back to. HTTP ports are excluded: a request may
+/// come back with another path, and loop detection counts its hops.
 fn own_ports(config: &AppConfig, pool: &PoolConfig) -> Vec<SocketAddr> {
     let may_target = |port: u16| {
         let mut targets = pool.targets.iter().map(|target| target.address.rsplit_once(':'));

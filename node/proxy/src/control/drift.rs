@@ -1,7 +1,7 @@
-//! Compares what the workers serve with what was decided: which slots they accept on, and which generation each leads
-//! to.
+//! Drift detection: compares the workers with the desired state, namely which listeners they accept on and which
+//! generation each port routes to.
 //!
-//! Nothing in the program should let the two drift apart; the audit is there for causes that nobody thought of.
+//! No known code path causes drift; this check is a safety net against unknown bugs.
 
 use std::{collections::BTreeSet, fmt, sync::Arc};
 
@@ -10,7 +10,7 @@ use sha2::{Digest as _, Sha256};
 use super::{ControlState, Effect, GenerationEntry, Phase, PortKey, PortStage, port_keys};
 use crate::generation::state::ActiveConfig;
 
-/// A difference between what was served and what was decided. It has been corrected.
+/// A difference between the actual and the desired state of a port. It has already been corrected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Drift {
     pub app: Arc<str>,
@@ -19,7 +19,7 @@ pub struct Drift {
     pub kind: DriftKind,
 }
 
-/// The kind of a difference.
+/// How a port differed from its desired state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DriftKind {
     /// New sessions and requests of the port went to another generation, or to none (`None`).
@@ -33,20 +33,23 @@ impl fmt::Display for Drift {
         let Self { app: _, generation, port, kind } = self;
         match kind {
             DriftKind::LedElsewhere { to: Some(to) } => {
-                write!(f, "port {port} led to generation {to} instead of {generation}")
+                write!(f, "port {port} was routed to generation {to} instead of {generation}")
             }
             DriftKind::LedElsewhere { to: None } => {
-                write!(f, "port {port} led nowhere instead of to generation {generation}")
+                write!(f, "port {port} was routed nowhere instead of to generation {generation}")
             }
             DriftKind::NotAccepting { worker } => {
-                write!(f, "worker {worker} did not accept on port {port} of generation {generation}")
+                write!(
+                    f,
+                    "worker {worker} was not accepting connections on port {port} of generation {generation}"
+                )
             }
         }
     }
 }
 
 impl ControlState {
-    /// Returns the slots that every worker should accept on.
+    /// Returns the ids of the listeners that every worker should accept on.
     pub(crate) fn expected_listeners(&self) -> BTreeSet<u64> {
         self.ports
             .values()
@@ -55,8 +58,8 @@ impl ControlState {
             .collect()
     }
 
-    /// Corrects what is wrong with the ports. `expected` are the slots that were listening before the workers were
-    /// asked, `accepting` the answers of the workers. Ports that changed in between are left to the next audit.
+    /// Detects and corrects drift. `expected` holds the listeners that were listening before the workers were queried,
+    /// and `accepting` the workers' responses. Ports that changed in between are left to the next check.
     pub(crate) fn repair_drift(
         &mut self,
         expected: &BTreeSet<u64>,
@@ -97,7 +100,7 @@ impl ControlState {
         (drifts, effects)
     }
 
-    /// Returns the digest of a generation if all its ports lead to it, and otherwise a digest of what they lead to.
+    /// Returns the digest of a generation if all its ports route to it, and otherwise a digest of what they route to.
     pub(super) fn served_digest(&self, entry: &GenerationEntry) -> [u8; 32] {
         let own = entry.generation.digest;
         let config = &entry.generation.config;
@@ -117,7 +120,7 @@ impl ControlState {
         hash.finalize().into()
     }
 
-    /// For tests: makes a port lead to another generation of its app without telling the rest of the state.
+    /// Test hook: routes a port to another generation of its app without updating the rest of the state.
     pub(crate) fn inject_wrong_generation(&self, key: PortKey, app: &str, number: u64) -> bool {
         let owner = self.ports.get(&key).and_then(|port| port.owner(app));
         let (Some(owner), Some(entry)) = (owner, self.entry(app, number)) else { return false };

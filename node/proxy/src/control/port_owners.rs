@@ -1,6 +1,6 @@
-//! A port and its apps: which of them hold it, which serve it, and for which names.
+//! Port ownership: which apps hold a port, which serve it, and for which host names.
 //!
-//! Each app comes and goes on its own. The sockets stay from the first app to the last.
+//! Apps join and leave a port independently. The sockets stay open from the first app to the last.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet, hash_map::Entry},
@@ -23,23 +23,23 @@ pub(super) struct Port {
     pub(super) listener: Arc<ListenerState>,
     pub(super) sockets: Arc<PortSockets>,
     pub(super) stage: PortStage,
-    /// Whether the sessions that keep a UDP port from closing were asked to end.
+    /// Whether the workers were already instructed to end the sessions that keep this UDP port from closing.
     pub(super) sessions_aborted: bool,
-    /// The apps on the port. They are boxed, because a map of one has room for eleven.
+    /// The apps on the port. They are boxed, because even a `BTreeMap` with one entry allocates space for eleven.
     pub(super) owners: BTreeMap<Arc<str>, Box<PortOwner>>,
-    /// The app whose generations hold each name.
+    /// For each host name, the app whose generations hold it.
     held: HashMap<HostClaim, Arc<str>>,
-    /// Further apps that hold the same names, while one app has not released a name yet and the next one is prepared.
+    /// Additional holders of a host name: apps that are prepared while the current holder has not released it yet.
     waiting_holders: BTreeMap<HostClaim, BTreeSet<Arc<str>>>,
-    /// The names that lead to an app which serves the port, or did last.
+    /// Maps host names to the apps that serve the port or are still leaving it.
     names: HostTable,
     catch_all: Option<Arc<PortBinding>>,
-    /// Number of apps that serve the port, or did last; and how many of them are leaving.
+    /// Number of apps that the port routes to, including those that are leaving (counted again in `closing_count`).
     routed_count: usize,
     closing_count: usize,
     /// Current options of the sockets.
     options: Option<SocketOptions>,
-    /// The app that has shifted last, and so has the newest port-wide settings.
+    /// The app that switched generations last, and so has the newest port-wide settings.
     last_switched: Option<Arc<str>>,
 }
 
@@ -51,34 +51,35 @@ pub(super) enum PortStage {
     Releasing,
 }
 
-/// One app on a port. Most apps claim one name there, for which a sorted set would take twice the memory.
+/// The state of one app on a port. It uses hash sets: most apps claim one host name, for which a B-tree takes twice the
+/// memory.
 pub(super) struct PortOwner {
     pub(super) binding: Arc<PortBinding>,
     pub(super) stage: OwnerStage,
-    /// Names that are in [`Port::held`] for the generations that keep the port.
+    /// Host names that the app has in [`Port::held`], for the generations that keep the port open.
     holds: HashSet<HostClaim>,
-    /// Names that the serving generations claim.
+    /// Host names that the app's serving generations claim.
     claims: HashMap<HostClaim, ClaimRank>,
-    /// Those of the claimed names that lead to this app in the table of the port.
+    /// The claimed host names that the port's host table currently routes to this app.
     routed: HashSet<HostClaim>,
     takes_all_alone: bool,
     /// See [`ActiveConfig::is_restricted`].
     is_restricted: bool,
 }
 
-/// The names that the serving generations of an app claim on a port.
+/// The host names that the serving generations of an app claim on a port.
 pub(super) struct ServingClaims {
     pub(super) names: HashMap<HostClaim, ClaimRank>,
     /// See [`HostClaims::is_catch_all_if_exclusive`].
     pub(super) takes_all_alone: bool,
 }
 
-/// Decides which of several apps gets a name: the one with the higher rank.
+/// Priority of an app's claim on a host name. Of several apps, the one with the highest rank gets the name.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ClaimRank {
-    /// Whether all generations that share the clients of the app claim the name, so that every client is answered.
+    /// Whether every serving generation of the app claims the host name, so that all clients of a split can be served.
     pub(super) is_claimed_by_all: bool,
-    /// The newest generation that claims the name.
+    /// The newest generation that claims the host name.
     pub(super) generation: u64,
 }
 
@@ -87,7 +88,7 @@ pub(super) enum OwnerStage {
     /// No generation of the app serves the port yet.
     Waiting,
     Serving,
-    /// The app does not need the port any more, but still takes everything that is meant for it.
+    /// The app no longer needs the port, but still receives its traffic until the close horizon has passed.
     Closing {
         since: Instant,
         until: Instant,
@@ -124,7 +125,7 @@ impl PortOwner {
         !self.holds.is_empty()
     }
 
-    /// Whether the app serves the port with other port-wide settings than `other` does.
+    /// Whether the app's port-wide settings differ from those of `other`.
     fn differs_from(&self, other: &ActiveConfig, key: super::PortKey) -> bool {
         let own = self.binding.active.load();
         let own = own.as_ref().and_then(|own| port_config(&own.generation, key));
@@ -163,9 +164,9 @@ impl Port {
         self.owners.get(app).map(Box::as_ref)
     }
 
-    /// Returns the reason why an app cannot have this port for these names; `None` if it can. `others` returns the
-    /// settings with which another app has the port, `differ` why two settings cannot be combined, and `lets_go` whether
-    /// another app will soon release a name.
+    /// Returns why an app cannot use this port for these host names; `None` if it can. `others` returns another app's
+    /// settings for the port, `differ` why two settings conflict, and `is_releasing` whether another app is about to
+    /// release a host name.
     pub(super) fn find_conflict<'a>(
         &self,
         app: &str,
@@ -176,7 +177,7 @@ impl Port {
         is_releasing: impl Fn(&str, &HostClaim) -> bool,
     ) -> Option<String> {
         let port = self.listener.port;
-        // All apps that hold the port agree with each other, so it is enough to compare with one.
+        // All apps that hold the port have compatible settings, so comparing with one is enough.
         let other = self.owners.iter().find(|(name, port_owner)| port_owner.is_held() && &***name != app);
         let (name, _) = other?;
         let settings = SharedSettings::of(config);
@@ -196,7 +197,7 @@ impl Port {
         Some(format!("port {port} belongs to app `{other_app}` for {claim}{help}"))
     }
 
-    /// Updates the names that the generations of an app hold on the port.
+    /// Updates the host names that the generations of an app hold on the port.
     pub(super) fn set_held_hosts(&mut self, app: &Arc<str>, holds: HashSet<HostClaim>) {
         let port_owner = self.owners.entry(Arc::clone(app)).or_insert_with(|| Box::new(PortOwner::new(app)));
         let before = std::mem::replace(&mut port_owner.holds, holds.clone());
@@ -232,7 +233,7 @@ impl Port {
         }
     }
 
-    /// Returns the claimed names that the app gets, and takes them from other apps that have served them until now.
+    /// Returns the claimed host names that the app wins, and takes them from the apps that served them until now.
     fn acquire_hosts(
         &mut self,
         app: &Arc<str>,
@@ -264,7 +265,7 @@ impl Port {
         names
     }
 
-    /// Gives names that an app had to another app that serves them as well, if there is one.
+    /// Reassigns host names that an app gives up to the highest-ranked other app that claims them, or removes them.
     fn reassign_hosts(&mut self, app: &Arc<str>, names: &HashSet<HostClaim>) {
         for claim in names {
             let candidates = self.holders(claim).filter_map(|other| {
@@ -284,8 +285,8 @@ impl Port {
         }
     }
 
-    /// Makes an app lead to `serving`, with one store. Returns the closing apps that had to make room and were removed
-    /// from the port.
+    /// Routes an app's traffic on this port to `active`, with one atomic store. Returns the closing apps that were
+    /// evicted from the port as a result.
     pub(super) fn route_to(
         &mut self,
         active: ActiveConfig,
@@ -302,7 +303,7 @@ impl Port {
                 **name != app && matches!(port_owner.stage, OwnerStage::Closing { .. })
             });
             for (name, other) in closing {
-                // Names that the new app does not claim stay with the closing one.
+                // Host names that the new app does not claim stay with the closing app.
                 other.routed.retain(|claim| !claims.names.contains_key(claim));
                 if other.routed.is_empty() || other.differs_from(&active, key) {
                     evicted.push(Arc::clone(name));
@@ -338,7 +339,7 @@ impl Port {
         evicted
     }
 
-    /// Starts to listen, if an app serves the port and it does not listen yet.
+    /// Starts listening, if an app serves the port and it is not listening yet.
     pub(super) fn listen(&mut self) -> Option<Effect> {
         let options =
             self.options.as_ref().filter(|_| self.stage == PortStage::Bound && self.routed_count > 0)?;
@@ -372,7 +373,7 @@ impl Port {
         }
         if let Err(error) = set {
             let ListenerState { address, port, .. } = *self.listener;
-            tracing::error!(%address, port, %error, "set socket options");
+            tracing::error!(%address, port, %error, "failed to set socket options");
         }
     }
 
@@ -411,7 +412,7 @@ impl Port {
                     self.remove_owner(app);
                     self.publish();
                 } else if others_hold() {
-                    // An app has to answer until those that hold the port serve it.
+                    // Keep serving until the other apps that hold the port start to serve it.
                     self.set_stage(app, OwnerStage::Closing { since, until: now + horizon });
                 } else {
                     self.stage = PortStage::Releasing;
@@ -423,10 +424,10 @@ impl Port {
         false
     }
 
-    /// Whether the apps that stay on the port have other port-wide settings than one that leaves it.
+    /// Whether a leaving app's port-wide settings differ from those of the apps that stay.
     fn is_outdated(&self, leaving: &PortOwner) -> bool {
         let stays = |other: &&PortOwner| other.stage == OwnerStage::Serving && other.is_held();
-        // The others may all be about to leave as well, except for the one that has brought the new settings.
+        // Prefer the app that introduced the new settings: all others may be about to leave as well.
         let latest = self.last_switched.as_ref().and_then(|app| self.owner(app)).filter(stays);
         let staying = latest.or_else(|| self.owners.values().map(Box::as_ref).find(stays));
         let active = staying.and_then(|other| other.binding.active.load_full());
@@ -455,8 +456,7 @@ impl Port {
         self.stage = PortStage::Releasing;
     }
 
-    /// Returns the apps that are leaving, each with the time since which it has been leaving and the time at which it
-    /// will have left.
+    /// Returns the apps that are leaving the port, each with the start and the end of its closing period.
     pub(super) fn closing(&self) -> impl Iterator<Item = (&Arc<str>, Instant, Instant)> {
         let some = if self.closing_count > 0 { Some(&self.owners) } else { None };
         some.into_iter().flatten().filter_map(|(app, port_owner)| match port_owner.stage {
@@ -465,7 +465,7 @@ impl Port {
         })
     }
 
-    /// Removes an app from the port, without telling the workers yet.
+    /// Removes an app from the port, without publishing the change to the workers yet.
     fn remove_owner(&mut self, app: &Arc<str>) {
         let Some(port_owner) = self.owners.remove(app) else { return };
         port_owner.binding.is_removed.store(true, Relaxed);
@@ -499,7 +499,8 @@ impl Port {
         let bindings = if self.routed_count == 1 && first.takes_all_alone {
             PortBindings::exclusive(&first.binding)
         } else {
-            // In HTTP each request names its app. A TCP session would end up at an app that it was not meant for.
+            // Each HTTP request selects its app by host, so any app can do the handshake. A TCP session would reach the
+            // wrong app.
             let is_http =
                 first.binding.active.load().as_ref().is_some_and(|active| active.protocol.is_http());
             let open = [first].into_iter().chain(routed).find(|port_owner| !port_owner.is_restricted);
@@ -516,7 +517,7 @@ impl Port {
     }
 }
 
-/// Returns the settings with which a generation has a port.
+/// Returns a generation's settings for a port.
 pub(super) fn port_config(generation: &Generation, key: super::PortKey) -> Option<&PortConfig> {
     generation.config.ports.iter().find(|port| super::PortKey::from_config(port) == key)
 }

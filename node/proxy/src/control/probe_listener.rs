@@ -1,9 +1,9 @@
-//! A private way in to one generation: a listener on the loopback interface that leads to this generation, whichever
-//! one serves its ports.
+//! Probe listeners: a private loopback listener that routes to one specific generation, regardless of which generation
+//! serves the app's ports.
 //!
-//! A connection that comes in there is accepted, routed and balanced like that of a client, and counts in the metrics
-//! of the app. But it is not in any [`crate::GenerationStats`] and begins no session of [`crate::AppLoad`], because only clients
-//! should affect how rollouts compare, how an app scales, and what a drain waits for.
+//! A connection to it is accepted, routed and balanced like a client's, and counts in the app's metrics. It is not
+//! counted in any [`crate::GenerationStats`] or as a session in [`crate::AppLoad`], because only real clients should affect
+//! rollout analysis, autoscaling and drains.
 
 use std::{
     io,
@@ -21,7 +21,7 @@ use crate::{
     socket::PortSockets,
 };
 
-/// The worker that serves all doors. They have few connections.
+/// The worker that serves all probe listeners. One is enough, because they have few connections.
 pub(crate) const PROBE_WORKER: usize = 0;
 
 pub(crate) struct ProbeSocket {
@@ -30,14 +30,14 @@ pub(crate) struct ProbeSocket {
     pub(crate) address: SocketAddr,
 }
 
-/// The reason why a door could not be opened.
+/// Why a probe listener could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum ProbeListenerError {
     #[error(transparent)]
     UnknownGeneration(#[from] super::UnknownGeneration),
     #[error("the generation has no {}", describe_port(*.port, *.protocol))]
     NoSuchPort { port: Option<u16>, protocol: Option<Protocol> },
-    #[error("open a door: {0}")]
+    #[error("failed to open a probe listener: {0}")]
     Io(#[from] io::Error),
 }
 
@@ -56,7 +56,7 @@ fn describe_port(port: Option<u16>, protocol: Option<Protocol>) -> String {
 }
 
 impl ControlState {
-    /// Opens a door behind the first port of the generation that matches `port` and `protocol`, if those are given.
+    /// Opens a probe listener for the first port of the generation that matches `port` and `protocol`, if those are given.
     pub(crate) fn open_probe_listener(
         &mut self,
         app: &str,
@@ -75,7 +75,7 @@ impl ControlState {
             generation: Arc::clone(&entry.generation),
             protocol: config.protocol,
             max_connections: 0,
-            // Connections through a door are unencrypted and come from this node, so none of these checks apply.
+            // Probe connections are unencrypted and come from this node, so none of these checks apply.
             listener_filters: None,
             access_rules: None,
             redirect: None,
@@ -98,8 +98,7 @@ impl ControlState {
         let listener = ListenerState {
             id: self.last_id,
             address: address.ip(),
-            // The port that the door stands for. It is a label of metrics, and a door must not create new values for
-            // it.
+            // Use the number of the real port: it is a metric label, and a probe listener must not add label values.
             port: label,
             transport,
             bindings: Arc::new(ArcSwapOption::from_pointee(PortBindings::exclusive(&Arc::new(binding)))),

@@ -1,20 +1,20 @@
-//! The status of generations and ports as callers see it, and the reasons why something is refused.
+//! The status of generations and ports as reported to callers, and the errors of control operations.
 
 use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
 use crate::{config::TransportProtocol, generation::stats::GenerationStats, upstream::TargetStatus};
 
-/// Stage in the life of a generation.
+/// Lifecycle phase of a generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// Ready to serve. This includes a generation that served until another one of its app took over: it stays warm and
-    /// can serve again at once.
+    /// Ready to serve. This includes a generation that served until another one replaced it: it stays warm and can
+    /// serve again immediately.
     Prepared,
-    /// Takes the new sessions and requests of its ports.
+    /// The generation receives the new sessions and requests of its ports.
     Serving,
-    /// Takes no new sessions and requests, except on ports that are still closing.
+    /// The generation receives no new sessions or requests, except on ports that are still closing.
     Draining,
-    /// Is forgotten as soon as its ports are closed.
+    /// The generation is removed as soon as its ports are closed.
     Removing,
 }
 
@@ -24,16 +24,16 @@ pub struct GenerationStatus {
     pub app: Arc<str>,
     pub generation: u64,
     pub phase: Phase,
-    /// Percentage of the clients that it takes: 100 where it serves alone, 0 where it does not serve.
+    /// Percentage of the clients that the generation serves: 100 if it serves alone, 0 if it does not serve.
     pub percent: u8,
-    /// Digest of the compiled configuration. While the generation serves, it is computed from what its ports really
-    /// lead to.
+    /// Digest of the compiled configuration. While the generation serves, it is computed from what its ports actually
+    /// route to.
     pub digest: [u8; 32],
     pub ports: Vec<PortStatus>,
     pub targets: Vec<TargetStatus>,
     /// Number of sessions, requests and tunnels that still use the generation.
     pub pins: u64,
-    /// Totals of the generation so far.
+    /// Cumulative traffic counters of the generation.
     pub tally: GenerationStats,
 }
 
@@ -46,13 +46,13 @@ pub struct PortStatus {
     pub state: PortState,
 }
 
-/// Stage in the life of a port.
+/// Lifecycle state of a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PortState {
-    /// Reserved; clients are refused until a generation serves the port.
+    /// Bound but not listening; connections are refused until a generation serves the port.
     Bound,
     Listening,
-    /// No generation needs the port any more. It still accepts, until no client can be in the middle of connecting.
+    /// No generation needs the port any more. It keeps accepting until no TCP handshake can still be in progress.
     Closing {
         left: Duration,
     },
@@ -61,11 +61,11 @@ pub enum PortState {
 /// The reason why a generation could not be prepared.
 #[derive(Debug, thiserror::Error)]
 pub enum PrepareError {
-    /// The configuration is wrong.
+    /// The configuration is invalid.
     #[error("{0}")]
     Invalid(String),
-    /// Another app has the port on other terms, or has claimed one of the names there. Trying again works once that app
-    /// has let go.
+    /// Another app uses the port with conflicting settings, or has claimed one of the host names on it. A retry
+    /// succeeds once that app has released the port or the name.
     #[error("{0}")]
     Taken(String),
     /// The port could not be bound.
@@ -96,7 +96,7 @@ fn describe_bind_error(
         None if source.kind() == io::ErrorKind::AddrInUse => {
             format!("port {port} is in use by another process")
         }
-        None => format!("bind port {port} of {address}: {source}"),
+        None => format!("failed to bind port {port} on {address}: {source}"),
     }
 }
 

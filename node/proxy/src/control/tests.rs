@@ -8,7 +8,7 @@ use crate::{Layers, generation::filters::Filters, upstream::balance::Strategies}
 static NO_SIGNERS: std::sync::LazyLock<crate::Signers> = std::sync::LazyLock::new(Default::default);
 const HORIZON: Duration = Duration::from_secs(64);
 
-/// The state with everything that it needs around it, but without workers.
+/// The control state with its dependencies, but without workers.
 struct Fixture {
     state: ControlState,
     strategies: Strategies,
@@ -136,7 +136,7 @@ async fn a_port_closes_exactly_one_close_horizon_after_it_was_last_needed() {
     assert_eq!(fixture.reconcile(), []);
     assert!(fixture.active_config(&first).closing);
     assert_eq!(fixture.advance(HORIZON - Duration::from_millis(1)), []);
-    // The port is needed again, and then not any more: the time starts anew.
+    // The port is needed again and then released again, which restarts the close horizon.
     fixture.prepare(&next_generation(&first));
     assert!(!fixture.active_config(&first).closing);
     fixture.state.remove("a", 2, None).unwrap();
@@ -144,7 +144,7 @@ async fn a_port_closes_exactly_one_close_horizon_after_it_was_last_needed() {
     assert_eq!(fixture.advance(HORIZON - Duration::from_millis(1)), []);
     assert_eq!(fixture.state.next_due(), Some(fixture.now + Duration::from_millis(1)));
     assert_eq!(fixture.advance(Duration::from_millis(1)), [key]);
-    assert_eq!(fixture.reconcile(), [], "once is enough");
+    assert_eq!(fixture.reconcile(), [], "the port is closed only once");
     fixture.state.remove_closed_port(key, fixture.now);
     assert!(!fixture.state.has_ports());
 }
@@ -158,13 +158,13 @@ async fn health_checks_stop_when_a_drained_generation_is_unreachable() {
     let running = |fixture: &Fixture| fixture.state.entry("a", 1).unwrap().pools.len();
     fixture.state.drain("a", 1).unwrap();
     fixture.reconcile();
-    assert_eq!(running(&fixture), 1, "its port still takes sessions");
+    assert_eq!(running(&fixture), 1, "the port still accepts sessions");
     fixture.advance(HORIZON);
     fixture.state.remove_closed_port(key, fixture.now);
     fixture.reconcile();
     assert_eq!(running(&fixture), 0);
     fixture.serve(&first);
-    assert_eq!(running(&fixture), 1, "served again, checked again");
+    assert_eq!(running(&fixture), 1, "serving again restarts the health checks");
 }
 
 #[tokio::test]
@@ -184,7 +184,7 @@ async fn a_port_moves_to_another_app_without_closing_but_not_while_it_is_served(
     fixture.serve(&b);
     assert_eq!(fixture.advance(HORIZON * 2), []);
     assert_eq!(&*fixture.active_config(&b).generation.config.app, "b");
-    assert!(fixture.state.generation("a", 1).is_none(), "nothing of it is served any more");
+    assert!(fixture.state.generation("a", 1).is_none(), "the old app's generation is released");
 }
 
 #[tokio::test]
@@ -223,7 +223,7 @@ async fn sockets_have_the_options_of_the_serving_generation() {
     let mut second = next_generation(&first);
     second.ports[0].socket.user_timeout = Duration::from_secs(7);
     fixture.prepare(&second);
-    assert_eq!(timeout(&fixture), None, "nothing of it serves yet");
+    assert_eq!(timeout(&fixture), None, "the prepared generation does not serve yet");
     fixture.serve(&second);
     assert_eq!(timeout(&fixture), Some(Duration::from_secs(7)));
     fixture.serve(&first);

@@ -1,4 +1,4 @@
-//! All disk access to the files that configurations name: regular files only, bounded in size and time.
+//! All disk access to the files that configurations refer to: regular files only, bounded in size and time.
 //!
 //! A system call on a hung mount cannot be cancelled. So it runs on another thread, the caller stops waiting after
 //! [`TIMEOUT`], and further operations on that path fail at once until the call has returned.
@@ -16,7 +16,7 @@ use std::{
 
 /// How long one operation may take.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// Most operations that may hang at once, each with its thread. Beyond that every operation fails.
+/// Maximum number of operations that may hang at once, each blocking a thread. Beyond that, every operation fails.
 const HUNG_MAX: usize = 256;
 
 /// The operations in progress, at most one for each thread.
@@ -25,7 +25,7 @@ static PENDING: Mutex<Vec<Pending>> = Mutex::new(Vec::new());
 type Job = Box<dyn FnOnce() + Send>;
 
 thread_local! {
-    /// The thread that runs the operations of this one. It exits when the sender is dropped.
+    /// The helper thread that runs this thread's file operations. It exits when the sender is dropped.
     static HELPER: RefCell<Option<mpsc::SyncSender<Job>>> = const { RefCell::new(None) };
     /// Whether this thread runs a [`batch`].
     static IS_BATCH: Cell<bool> = const { Cell::new(false) };
@@ -90,8 +90,8 @@ pub(crate) fn open_regular(path: &Path, options: &mut OpenOptions) -> io::Result
     if file.metadata()?.is_file() { Ok(file) } else { Err(not_regular()) }
 }
 
-/// Runs an operation on this thread, unless an earlier one on the same path still hangs. For callers that have a thread
-/// to spare, and a timeout of their own.
+/// Runs an operation on this thread, unless an earlier one on the same path still hangs. For callers that can afford to
+/// block a thread and have their own timeout.
 pub(crate) fn tracked<T>(path: &Path, operation: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
     {
         let mut pending = pending();
@@ -107,8 +107,8 @@ pub(crate) fn tracked<T>(path: &Path, operation: impl FnOnce(&Path) -> io::Resul
     operation(path)
 }
 
-/// Runs `work`, which makes many operations, on a thread of its own and without a thread switch for each of them. Returns
-/// when it has finished, or when one operation hangs; the next batch then skips that path.
+/// Runs `work`, which performs many file operations, on a dedicated thread and without a thread switch per operation.
+/// Returns when it has finished, or when one operation hangs; the next batch then skips that path.
 pub(crate) async fn batch(work: impl FnOnce() + Send + 'static) -> io::Result<()> {
     let (running, mut finished) = tokio::sync::oneshot::channel::<()>();
     let run = move || {

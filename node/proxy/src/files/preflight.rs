@@ -1,5 +1,5 @@
-//! Touches the files of a configuration while it is compiled, when no lock is held. Preparing a generation loads them
-//! under the lock of the proxy's state, and must not be the first to wait for a hung mount.
+//! Reads the files of a configuration while it is compiled, when no lock is held. Preparing a generation loads them
+//! under the proxy's state lock, so a hung mount must be detected before that.
 
 use std::{io, path::Path};
 
@@ -8,7 +8,7 @@ use crate::{
     worker::file_watch::{self, DisplayPath},
 };
 
-/// Fails if a file does not respond in time. Other errors are left to the loaders, which know the file's role.
+/// Fails if reading a file times out. Other errors are left to the loaders, which know the file's role.
 pub(crate) fn preflight(config: &AppConfig) -> Result<(), String> {
     let mut paths: Vec<&Path> = Vec::new();
     for tls in config.ports.iter().filter_map(|port| port.tls.as_ref()) {

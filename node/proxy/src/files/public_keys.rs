@@ -1,4 +1,5 @@
-//! Finds out which keys a configuration would prove possession of, so that its owner can rule some of them out.
+//! Lists the public keys of the certificates that a configuration would present, so that the caller can forbid some of
+//! them.
 
 use std::path::Path;
 
@@ -7,8 +8,8 @@ use crate::{
     tls::{certificates, pem::Pem},
 };
 
-/// Returns the public keys (`SubjectPublicKeyInfo` in DER) in the certificate files that a configuration names by path, each
-/// with its file. A file that cannot be read is left out: preparing the app reports it.
+/// Returns the public keys (`SubjectPublicKeyInfo` in DER) in the certificate files that a configuration refers to by
+/// path, each with its file. Unreadable files are skipped: preparing the app reports them.
 pub fn public_keys(config: &AppConfig) -> Vec<(&Path, Vec<u8>)> {
     let served = config.ports.iter().filter_map(|port| port.tls.as_ref()).flat_map(|tls| &tls.certificates);
     let presented = config.pools.values().filter_map(|pool| pool.tls.as_ref()?.identity.as_ref());

@@ -9,14 +9,14 @@ use crate::{
     tls::{certificates, client_auth, pem::Pem},
 };
 
-/// Checks that an app can load `file` in every role in which its configuration names it by path.
+/// Checks that an app can load `file` in every role in which its configuration refers to it by path.
 ///
 /// A certificate and its key are checked against each other if both are in the same directory, and so are a client CA and
 /// its revocation lists. No other file is read, so the check does not depend on the machine that runs it.
 ///
 /// # Errors
 ///
-/// Names the role and what is wrong, and repeats no key or password.
+/// The error names the role and the problem, and contains no key or password.
 pub fn validate(config: &AppConfig, file: &Path) -> Result<(), String> {
     let role = |role: &'static str| move |error: String| format!("as {role}: {error}");
     let ca = |path: Option<&Path>| match path == Some(file) {
@@ -82,7 +82,7 @@ fn header_values(route: &RouteConfig) -> impl Iterator<Item = &str> {
 ///
 /// # Errors
 ///
-/// Says what is wrong, and repeats nothing of the key.
+/// The error describes the problem and contains no key material.
 pub fn validate_certificate(file: &Path) -> Result<(), String> {
     let pem = Pem::read(file)?;
     certificates::check(&pem, &pem).map(drop)

@@ -1,17 +1,17 @@
 //! Header values that come from secrets.
 //!
-//! A configured value that starts with [`PREFIX`] is the path of a file in a [`super::MemoryDirectory`], and stands for its
-//! content. It is never looked up on a disk, so a route cannot send a file of the machine to its target.
+//! A configured value that starts with [`PREFIX`] is the path of a file in a [`super::MemoryDirectory`], and is
+//! replaced by its content. It is never looked up on disk, so a route cannot leak a local file to its target.
 
 use std::{fmt, path::Path, sync::Arc};
 
 use arc_swap::ArcSwap;
 
 const PREFIX: &str = "secret:";
-/// Longest value, in bytes: the same as for a value that is written in a route.
+/// Maximum length of a value, in bytes: the same as for a literal value in a route.
 const VALUE_BYTES_MAX: usize = 4 * 1024;
 
-/// The content of a secret as a header value. It follows the file, and keeps the last valid content.
+/// The content of a secret as a header value. It is updated when the file changes, and keeps the last valid content.
 #[derive(Clone)]
 pub(crate) struct SecretValue(Arc<ArcSwap<Box<[u8]>>>);
 
@@ -21,7 +21,7 @@ impl SecretValue {
         value.starts_with(PREFIX)
     }
 
-    /// Looks up the secret that a configured value refers to. The error repeats nothing of its content.
+    /// Looks up the secret that a configured value refers to. The error never includes the secret's content.
     pub(crate) fn resolve(reference: &str) -> Result<SecretValue, String> {
         let path = Path::new(reference);
         let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -57,7 +57,7 @@ impl SecretValue {
     }
 }
 
-/// Values are equal if they follow the same secret.
+/// Values are equal if they refer to the same secret.
 impl PartialEq for SecretValue {
     fn eq(&self, other: &SecretValue) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
@@ -72,7 +72,7 @@ impl fmt::Debug for SecretValue {
     }
 }
 
-/// Drops the whitespace around the content, such as the newline at the end of a file.
+/// Validates a secret as a header value, and trims surrounding whitespace such as a trailing newline.
 fn parse(content: &[u8]) -> Result<Box<[u8]>, String> {
     let value = content.trim_ascii();
     let is_line = value.iter().all(|byte| matches!(byte, b'\t' | b' '..=b'~'));

@@ -17,7 +17,7 @@ use crate::{
     worker::buffers::ReadBufferPool,
 };
 
-/// A connection from which the bytes arrive in pieces.
+/// A connection that delivers its bytes in fixed-size reads.
 struct FragmentedStream<'a>(std::slice::Chunks<'a, u8>);
 
 impl AsyncRead for FragmentedStream<'_> {
@@ -45,8 +45,8 @@ impl AsyncWrite for FragmentedStream<'_> {
 
 impl BodyIo for FragmentedStream<'_> {}
 
-/// Reads a body and the trailers behind it, when `bytes` arrive in pieces of `piece` bytes. `None` if they are no body
-/// of that framing.
+/// Reads a body and its trailers from `bytes`, in reads of `read_size` bytes. `None` if they are not a valid body with
+/// that framing.
 pub(crate) fn read_body(bytes: &[u8], framing: Framing, read_size: usize) -> Option<(Vec<u8>, Vec<u8>)> {
     let (mut decoder, mut read_buf, buffers) =
         (BodyDecoder::default(), ReadBuffer::default(), ReadBufferPool::default());
@@ -64,7 +64,7 @@ pub(crate) fn read_body(bytes: &[u8], framing: Framing, read_size: usize) -> Opt
         match reader.poll_bytes(&mut cx) {
             Poll::Ready(Ok(())) => {}
             Poll::Ready(Err(_)) => return None,
-            Poll::Pending => unreachable!("everything is there"),
+            Poll::Pending => unreachable!("all input is available"),
         }
         body.extend_from_slice(reader.bytes());
         reader.consume(reader.bytes().len());
@@ -75,12 +75,11 @@ pub(crate) fn read_body(bytes: &[u8], framing: Framing, read_size: usize) -> Opt
     }
 }
 
-/// Checks that a body is the same in pieces of any size, and the same that a parser of RFC 9112 §7.1 finds in the whole
-/// input.
+/// Checks that a chunked body decodes the same for any read size, and the same as with a reference parser (RFC 9112 §7.1).
 pub fn chunked_body(data: &[u8]) {
     let whole = read_body(data, Framing::Chunked, 4096);
     for read_size in [1, 2, 7] {
-        assert_eq!(read_body(data, Framing::Chunked, read_size), whole, "in pieces of {read_size}");
+        assert_eq!(read_body(data, Framing::Chunked, read_size), whole, "with reads of {read_size} bytes");
     }
     if let Some((body, _)) = whole {
         assert_eq!(reference_decode(data).as_deref(), Some(&body[..]));

@@ -1,4 +1,4 @@
-//! Fuzz target for the meter of HTTP/2 frames, which sees them in the pieces in which they arrive.
+//! Fuzz target for HTTP/2 flood protection, which inspects frames in whatever fragments they are read.
 
 use super::Choices;
 use crate::{
@@ -6,7 +6,7 @@ use crate::{
     http::h2::flood::{FloodError, FloodGuard, PREFACE_BYTES, WINDOW_MILLIS},
 };
 
-/// Compares the meter, fed with pieces of any size at any time, with a look at whole frames.
+/// Compares the flood guard, fed with reads of any size and timing, with a reference that parses whole frames.
 pub fn h2_meter(data: &[u8]) {
     let mut choices = Choices(data);
     let (piece, interval) = (1 + choices.below(64), u64::from(choices.byte()) * 4);
@@ -16,10 +16,14 @@ pub fn h2_meter(data: &[u8]) {
     let got = (0_u64..)
         .zip(bytes.chunks(piece))
         .find_map(|(number, piece)| flood_guard.scan(piece, number * interval).err());
-    assert_eq!(got, reference_check(bytes, |at| (at / piece) as u64 * interval), "in pieces of {piece}");
+    assert_eq!(
+        got,
+        reference_check(bytes, |at| (at / piece) as u64 * interval),
+        "with reads of {piece} bytes"
+    );
 }
 
-/// Finds the first breach in whole frames. `time` returns the time of the byte at a position, in milliseconds.
+/// Finds the first violation by parsing whole frames. `time` returns when the byte at an offset arrived, in milliseconds.
 fn reference_check(bytes: &[u8], time: impl Fn(usize) -> u64) -> Option<FloodError> {
     let mut at = PREFACE_BYTES;
     let (mut since, mut counts, mut ping_credit) = (None, [0; 3], 0);

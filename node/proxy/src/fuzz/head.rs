@@ -1,4 +1,4 @@
-//! Fuzz target for the heads of HTTP messages on their way through the proxy.
+//! Fuzz target for parsing and forwarding HTTP request and response heads.
 
 use http::Method;
 
@@ -19,11 +19,11 @@ struct Message {
     fields: Vec<Field>,
 }
 
-/// Checks that a message keeps its meaning. The first byte of the input says how the rest arrives: as a request, as a
-/// response, or as the list of fields that HTTP/2 has.
+/// Checks that forwarding preserves the meaning of a message. The first byte of the input selects how the rest is
+/// parsed: as a request, as a response, or as an HTTP/2 header list.
 ///
-/// Under a strict parser, the forwarded message must be the one that came in, except for the fields that the proxy adds
-/// and removes, and there must be only one opinion about where it ends.
+/// Under a strict parser, the forwarded message must equal the received one, except for the headers that the proxy adds
+/// and removes, and its framing must be unambiguous.
 pub fn http_head(data: &[u8]) {
     let Some((kind, bytes)) = data.split_first() else { return };
     match kind % 4 {
@@ -38,20 +38,20 @@ fn check_request(bytes: &[u8], is_secure: bool) {
     let mut head = Head::default();
     let Ok(Some(used)) = head.parse_request(bytes, MAX) else { return };
     for n in [used / 3, used / 2, used - 1] {
-        assert_eq!(Head::default().parse_request(&bytes[..n], MAX), Ok(None), "a part of a good head");
+        assert_eq!(Head::default().parse_request(&bytes[..n], MAX), Ok(None), "a prefix of a valid head");
     }
     let mut message = &bytes[..used];
     while let Some(rest) = message.strip_prefix(b"\r\n") {
         message = rest;
     }
-    let received = parse_strict(message).expect("what is taken is strictly a head");
+    let received = parse_strict(message).expect("an accepted head passes the strict parser");
     assert_eq!(received.fields, fields_of(&head));
     let target = received.line.split(|byte| *byte == b' ').nth(1).expect("a target").to_vec();
     assert!(!target.contains(&b'#'));
     check_forwarded(&mut head, &received, is_secure);
 }
 
-/// Parses lines of `name: value` after one with method and target.
+/// Parses the input as a header list (a line with method and target, then `name: value` lines) and checks its forwarding.
 fn check_header_list(bytes: &[u8]) {
     let mut lines = bytes.split(|byte| *byte == b'\n');
     let mut words = lines.next().unwrap_or_default().splitn(2, |byte| *byte == b' ');
@@ -73,7 +73,7 @@ fn check_header_list(bytes: &[u8]) {
     check_forwarded(&mut head, &received, true);
 }
 
-/// Checks what a request has become.
+/// Prepares a request for forwarding, and compares the result with the received request.
 fn check_forwarded(head: &mut Head, received: &Message, is_secure: bool) {
     let Ok(method) = Method::from_bytes(head.method()) else { return };
     let Ok(body) = validate_request(head, &method) else { return };
@@ -89,7 +89,7 @@ fn check_forwarded(head: &mut Head, received: &Message, is_secure: bool) {
     head.write_headers(&mut out);
     out.extend_from_slice(b"\r\n");
     let escaped = out.escape_ascii().to_string();
-    let sent = parse_strict(&out).unwrap_or_else(|| panic!("not strictly a head: {escaped}"));
+    let sent = parse_strict(&out).unwrap_or_else(|| panic!("the strict parser rejects the head: {escaped}"));
 
     assert_eq!(sent.line, expected_request_line(&received.line), "{escaped}");
     let named = connection_options(received);
@@ -143,12 +143,13 @@ fn check_forwarded(head: &mut Head, received: &Message, is_secure: bool) {
     }
 }
 
-/// Checks a request like a route that takes CONNECT, which has no body and names its host in one way only.
+/// Validates a request as a route that allows CONNECT would. A CONNECT request has no body, and its target must match
+/// its host.
 fn validate_request(head: &Head, method: &Method) -> Result<Framing, BadRequest> {
     if *method != Method::CONNECT {
         return headers::check_request(head, method);
     }
-    assert_eq!(headers::check_request(head, method), Err(BadRequest::Connect), "never unasked");
+    assert_eq!(headers::check_request(head, method), Err(BadRequest::Connect), "CONNECT is opt-in");
     headers::check_connect(head)?;
     let (name, port) = head.path_and_query().rsplit_once(':').expect("host:port");
     assert!(port.parse::<u16>().is_ok_and(|port| port > 0), "{port}");
@@ -172,7 +173,7 @@ fn check_response(bytes: &[u8]) {
     head.write_headers(&mut out);
     out.extend_from_slice(b"\r\n");
     let escaped = out.escape_ascii().to_string();
-    let sent = parse_strict(&out).unwrap_or_else(|| panic!("not strictly a head: {escaped}"));
+    let sent = parse_strict(&out).unwrap_or_else(|| panic!("the strict parser rejects the head: {escaped}"));
     assert!(sent.line.starts_with(format!("HTTP/1.1 {status:03} ").as_bytes()), "{escaped}");
     let (lengths, encodings) = (values(&sent, "content-length"), values(&sent, "transfer-encoding"));
     assert_eq!(encodings.len(), usize::from(chunked), "{escaped}");
@@ -233,13 +234,13 @@ fn value_of(message: &Message, name: &str) -> Option<Vec<u8>> {
     values(message, name).first().map(|value| value.to_vec())
 }
 
-/// Returns the fields that `Connection` names.
+/// Returns the header names that `Connection` lists.
 fn connection_options(message: &Message) -> Vec<Vec<u8>> {
     let members = values(message, "connection").into_iter().flat_map(|line| line.split(|byte| *byte == b','));
     members.map(|member| member.trim_ascii().to_ascii_lowercase()).collect()
 }
 
-/// Whether a field of a request is passed on, because it does not belong to this hop only.
+/// Whether a request header is forwarded unchanged: it is neither hop-by-hop nor a forwarding header.
 fn is_forwarded(name: &[u8]) -> bool {
     let removed: [&[u8]; 11] = [
         b"connection",

@@ -1,4 +1,4 @@
-//! Fuzz targets for the bytes before the protocol: PROXY headers, and the server names in TLS hellos.
+//! Fuzz targets for the bytes that precede the application protocol: the PROXY header, and SNI in the ClientHello.
 
 use std::net::SocketAddr;
 
@@ -9,18 +9,18 @@ use crate::accept::{
     proxy_protocol::{ParseOutcome, ProxyVersion, Tlvs, V2_BYTES_MAX, parse, write},
 };
 
-/// Checks that a header is complete at one length and incomplete at all shorter ones, and that it says the same when it
-/// is passed on.
+/// Checks that a PROXY header is complete at exactly one length and incomplete at all shorter ones, and that its
+/// addresses survive forwarding.
 pub fn proxy_header(data: &[u8]) {
     let Ok(ParseOutcome::Complete(header, length)) = parse(data) else { return };
-    assert!(length <= data.len(), "it reads beyond the end");
+    assert!(length <= data.len(), "the header length exceeds the input");
     for n in (0..length).rev().take(300).chain(0..length.min(20)) {
         assert_eq!(parse(&data[..n]), Ok(ParseOutcome::Incomplete), "{n} of {length}");
     }
     assert_eq!(parse(&data[..length]), Ok(ParseOutcome::Complete(header.clone(), length)));
     if data.starts_with(b"PROXY TCP4 ") {
         let line = write(ProxyVersion::V1, header.addresses, &Tlvs::default());
-        assert_eq!(line, &data[..length], "there is one way to write it");
+        assert_eq!(line, &data[..length], "a TCP4 header has only one encoding");
     }
     let canonical = |(from, to): (SocketAddr, SocketAddr)| {
         [from, to].map(|address| SocketAddr::new(address.ip().to_canonical(), address.port()))
@@ -34,7 +34,8 @@ pub fn proxy_header(data: &[u8]) {
     }
 }
 
-/// Checks that more bytes do not change an answer, and that rustls sees the same name in every hello that it accepts.
+/// Checks that more bytes do not change a final result, and that rustls finds the same SNI in every ClientHello that it
+/// accepts.
 pub fn client_hello(data: &[u8]) {
     let whole = peek(data);
     for n in [1, 5, 6, 9, 43, data.len() / 2, data.len().saturating_sub(1)] {
@@ -57,9 +58,9 @@ pub fn client_hello(data: &[u8]) {
             Ok(PeekResult::Complete(ours)) if theirs.is_some() => {
                 assert_eq!(ours.as_deref(), theirs.as_deref().map(|name| name.trim_end_matches('.')));
             }
-            // Rustls ignores some names, such as addresses.
+            // rustls ignores some server names, such as IP addresses.
             Ok(PeekResult::Complete(_)) => {}
-            other => panic!("rustls takes it for {theirs:?} and we for {other:?}"),
+            other => panic!("rustls parsed {theirs:?}, but the proxy parsed {other:?}"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Fuzz target for path normalisation: no path gets past a route or out of a prefix, whichever server reads it.
+//! Fuzz target for path normalisation: no path bypasses a route or escapes a prefix, however the upstream interprets it.
 
 use std::sync::LazyLock;
 
@@ -14,7 +14,7 @@ use crate::{
     },
 };
 
-/// Has one route, which gives `/admin` a pool of its own.
+/// A router with one route, which sends `/admin` to its own pool.
 static ROUTER: LazyLock<Router> = LazyLock::new(|| {
     let path = Some(PathMatch::Prefix("/admin".to_owned()));
     let route = RouteConfig { path, ..RouteConfig::hosts("admin", ["a"], "admin") };
@@ -57,7 +57,7 @@ pub fn http_path(data: &[u8]) {
     }
     let forwarded = if safe_path == SafePath::AsSent { &sent } else { &normalized };
     for segments in server_interpretations(forwarded) {
-        assert!(segments.first().is_none_or(|first| first != b"admin"), "{sent} gets past the route");
+        assert!(segments.first().is_none_or(|first| first != b"admin"), "{sent} bypasses the route");
     }
 
     let (strip_prefix, add_prefix) = (Some("/v1".to_owned()), Some("/app".to_owned()));
@@ -71,7 +71,7 @@ pub fn http_path(data: &[u8]) {
         for segments in
             server_interpretations(original.as_ref().map_or(head.path(), |original| &original.sent))
         {
-            assert!(segments.first().is_some_and(|first| first == b"app"), "{sent} leaves the prefix");
+            assert!(segments.first().is_some_and(|first| first == b"app"), "{sent} escapes the prefix");
         }
     }
 }

@@ -114,7 +114,8 @@ impl Hpack {
     /// block is decoded.
     pub(crate) fn encode(&self, headers: &[Header], choices: &mut Choices<'_>) -> Vec<u8> {
         let (mut state, mut block) = (self.clone(), Vec::new());
-        let string = |bytes: &[u8]| [&[u8::try_from(bytes.len()).expect("a short string")], bytes].concat();
+        let string =
+            |bytes: &[u8]| [&[u8::try_from(bytes.len()).expect("the string is short")], bytes].concat();
         for header in headers {
             let indexed = (0..65).zip(&state.dynamic_table).find(|(_, entry)| *entry == header);
             let encoded = match indexed {
@@ -170,7 +171,8 @@ pub(crate) fn decode_qpack(table: StaticTable, mut section: &[u8]) -> Option<Vec
     Some(headers)
 }
 
-/// Whether a header is valid in HTTP/1.1 and in lower case (RFC 9110 §5.1 and §5.5), white space around the value aside.
+/// Whether a header is valid in HTTP/1.1 and has a lower-case name (RFC 9110 §5.1 and §5.5). Whitespace around the
+/// value is not checked.
 pub(crate) fn is_valid((name, value): &Header) -> bool {
     let is_token = |byte: &u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9') || b"!#$%&'*+-.^_`|~".contains(byte);
     !name.is_empty()
@@ -178,17 +180,17 @@ pub(crate) fn is_valid((name, value): &Header) -> bool {
         && value.iter().all(|byte| *byte == b'\t' || !byte.is_ascii_control())
 }
 
-/// Writes headers as the lines of HTTP/1.1.
+/// Serializes headers as HTTP/1.1 header lines.
 pub(crate) fn lines(headers: &[Header]) -> Vec<u8> {
     headers.iter().flat_map(|(name, value)| [name, &b": "[..], value, b"\r\n"].concat()).collect()
 }
 
-/// Returns the headers of a head, with their names in lower case.
+/// Returns the headers of a request or response, with their names in lower case.
 pub(crate) fn headers_of(head: &Head) -> Vec<Header> {
     head.iter().map(|header| (header.name.to_ascii_lowercase(), header.value.to_vec())).collect()
 }
 
-/// Sorts headers by name. Those of one name keep their order, which is all that matters (RFC 9110 §5.3).
+/// Sorts headers by name. Headers with the same name keep their order, the only order that matters (RFC 9110 §5.3).
 pub(crate) fn sorted(mut headers: Vec<Header>) -> Vec<Header> {
     headers.sort_by(|one, other| one.0.cmp(&other.0));
     headers

@@ -1,4 +1,4 @@
-//! Fuzz targets for compiled routes, and the rules in them.
+//! Fuzz targets for compiled routes and their rule expressions.
 
 use http::Method;
 use regex::bytes::RegexBuilder;
@@ -20,7 +20,7 @@ const NAMES: [&str; 4] = ["x", "X-Beta", "host", "y"];
 const VALUES: [&str; 5] = ["1", "", "ab", "b", "x y"];
 const PATTERNS: [&str; 6] = ["^/a", "b$", "1", "a|b", "^$", "(?i)V1"];
 
-/// Checks that a router always answers like one that tries every route in the order of the file.
+/// Checks that the compiled router picks the same route as a linear scan of the routes in file order.
 pub fn http_route(data: &[u8]) {
     let mut choices = Choices(data);
     let count = choices.below(7);
@@ -70,7 +70,7 @@ pub fn route_rule(data: &[u8]) {
         eval_failures: None,
     };
     let first = router.route(&input).is_some();
-    assert_eq!(router.route(&input).is_some(), first, "the same request, the same answer");
+    assert_eq!(router.route(&input).is_some(), first, "routing must be deterministic");
 }
 
 fn route(number: usize, choices: &mut Choices<'_>) -> RouteConfig {
@@ -145,7 +145,7 @@ fn request(choices: &mut Choices<'_>) -> String {
     format!("{method} {}{query} HTTP/1.1\r\nHost: {host}\r\n{header_lines}\r\n", path(choices))
 }
 
-/// Matches a request by the letter of the docs of [`RouteConfig`].
+/// Reference implementation of route matching, following the documentation of [`RouteConfig`] literally.
 fn route_matches(route: &RouteConfig, request: &RouteRequest<'_>) -> bool {
     let Some(head) = request.head else { return false };
     let host = normalize_host(host_of(head));
@@ -213,6 +213,7 @@ fn value_matches(condition: &StringMatch, values: &[Vec<u8>]) -> bool {
 }
 
 fn is_match(pattern: &str, value: &[u8]) -> bool {
-    let pattern = RegexBuilder::new(pattern).unicode(false).build().expect("it was compiled before");
+    let pattern =
+        RegexBuilder::new(pattern).unicode(false).build().expect("the router compiled this pattern");
     pattern.is_match(value)
 }

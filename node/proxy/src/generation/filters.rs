@@ -1,4 +1,4 @@
-//! Filters as generations have them: their compiled modules, and instances that are ready for the workers.
+//! The WebAssembly filters of generations: their compiled modules, and pre-started instances for the workers.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
@@ -13,10 +13,10 @@ use crate::{
     http::filter::{FilterContext, Instance},
 };
 
-/// The longest that a filter may take to start. Some read thousands of rules.
+/// Maximum time that a filter may take to start. Some load thousands of rules.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The filters that are in use. Generations with the same filter share it, and with it what it has learned.
+/// The filters in use. Generations with an identical filter share it, including its runtime state.
 #[derive(Default)]
 pub(crate) struct Filters(Mutex<Vec<Weak<Filter>>>);
 
@@ -26,11 +26,11 @@ pub(crate) struct Filter {
     program: Program<FilterContext>,
     setup: Arc<Setup>,
     spares: Mutex<Spares>,
-    /// The outcome of the latest attempt to start a spare.
+    /// The outcome of the latest attempt to start a spare instance.
     started: watch::Sender<StartOutcome>,
 }
 
-/// Instances that no worker has taken yet.
+/// Pre-started filter instances that no worker has taken yet.
 struct Spares {
     ready: Vec<Instance>,
     is_starting: bool,
@@ -43,7 +43,7 @@ pub(crate) enum StartOutcome {
 }
 
 impl Filters {
-    /// Starts the filters of an app, or finds those that run. `workers`: how many instances they need.
+    /// Starts the filters of an app, or reuses running ones. Each needs one instance for each of the `workers`.
     pub(crate) fn get_or_start(
         &self,
         config: &AppConfig,
@@ -92,7 +92,7 @@ impl Filters {
             start_timeout: START_TIMEOUT,
             memory_bytes: usize::try_from(config.max_memory_bytes).unwrap_or(usize::MAX),
         });
-        // One more than there are workers, so that the first one to fail goes on at once.
+        // One extra instance, so that the first one to crash can be replaced immediately.
         let spares = (0..=workers).map(|_| Instance::start(&program, &setup));
         let ready = spares.collect::<Result<_, _>>().map_err(|crash| crash.to_string())?;
         let filter = Arc::new(Filter {
@@ -118,15 +118,15 @@ impl Filter {
         self.spares.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns a receiver that changes whenever an attempt to start a spare has ended.
+    /// Returns a receiver that is notified whenever an attempt to start a spare instance ends.
     pub(crate) fn subscribe(&self) -> watch::Receiver<StartOutcome> {
         self.started.subscribe()
     }
 
-    /// Takes an instance for a worker, and starts the next spare. `None`: there is none until that one has started.
+    /// Takes an instance for a worker, and starts a new spare if none is left. Returns `None` if no instance is ready yet.
     ///
-    /// A start can take long, so it runs on another thread, one at a time: a filter that always fails costs no more than
-    /// that thread.
+    /// Starting can be slow, so it runs on a blocking thread, one instance at a time: a filter that always fails ties
+    /// up no more than that thread.
     pub(crate) fn take(self: &Arc<Self>) -> Option<Instance> {
         let mut spares = self.spares();
         let instance = spares.ready.pop();

@@ -1,25 +1,26 @@
-//! Finds addresses and connections that carry too much of the traffic to be one client.
+//! Detects heavy hitters: addresses and connections that carry too much of the traffic to be a single client.
 //!
-//! Used only while two generations share the clients of a port. All workers share one table, because with many workers
-//! each alone sees too little. A worker that finds the table locked does not count its choice, so no worker waits.
+//! Used only while the traffic of a port is split between two generations. All workers share one table, because with
+//! many workers each has too small a sample. A worker that finds the table locked skips the update, so no worker
+//! blocks.
 
 use std::sync::{
     Mutex,
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
-/// Number of keys that are counted at the same time. Every key with more than a thirty-third of the traffic is among
-/// them (Misra and Gries 1982).
+/// Number of keys tracked at the same time. Every key with more than 1/33 of the traffic is among them (Misra and Gries
+/// 1982).
 const TRACKED_KEYS: usize = 32;
-/// Largest number of crowds, and the share of the traffic that makes one: more than an eighth.
+/// Maximum number of heavy hitters. Also sets the threshold: a heavy hitter has more than 1/8 of the traffic.
 const HEAVY_HITTERS_MAX: usize = 8;
-/// Number of connections or requests of one client before anything is concluded from them.
+/// Minimum number of connections or requests before a key can be a heavy hitter.
 const COUNT_MIN: u64 = 32;
-/// Number of events after which all counts are halved, because a key that was most of the traffic may be a single
-/// client now.
+/// Total count at which all counts are halved, so that a key that used to dominate the traffic can become an ordinary
+/// client again.
 const DECAY_THRESHOLD: u64 = 4096;
 
-/// The crowds among the clients of one app on one port.
+/// The heavy hitters among the client addresses and connections of one app on one port.
 #[derive(Default)]
 pub(crate) struct HeavyHitters {
     pub(crate) addresses: HeavyHitterSketch,
@@ -29,19 +30,19 @@ pub(crate) struct HeavyHitters {
 #[derive(Default)]
 pub(crate) struct HeavyHitterSketch {
     counts: Mutex<Counts>,
-    /// The keys that are crowds; 0 = a free place.
+    /// The keys that are currently heavy hitters; 0 = empty slot.
     heavy_keys: [AtomicU64; HEAVY_HITTERS_MAX],
 }
 
 #[derive(Default)]
 struct Counts {
     total: u64,
-    /// Key and count; a count of 0 is a free place.
+    /// Pairs of key and count; a count of 0 marks an empty slot.
     keys: [(u64, u64); TRACKED_KEYS],
 }
 
 impl HeavyHitterSketch {
-    /// Counts the key and returns whether it is a crowd.
+    /// Counts the key and returns whether it is a heavy hitter.
     pub(crate) fn observe(&self, key: u64) -> bool {
         if let Ok(mut counts) = self.counts.try_lock() {
             counts.add(key);
@@ -82,7 +83,7 @@ impl Counts {
 mod tests {
     use super::*;
 
-    /// Counts the keys and returns those that are crowds at the end.
+    /// Counts the keys and returns those that are heavy hitters at the end.
     fn heavy_hitters(keys: impl Iterator<Item = u64>) -> Vec<u64> {
         let sketch = HeavyHitterSketch::default();
         for key in keys {
@@ -97,16 +98,16 @@ mod tests {
     #[test]
     fn a_key_with_a_large_share_of_the_traffic_is_a_heavy_hitter() {
         let many = || 1_000_u64..3_000;
-        assert_eq!(heavy_hitters(many()), [0; 0], "each of them comes once");
-        assert_eq!(heavy_hitters((0..8).map(|_| 7)), [0; 0], "too few to tell");
+        assert_eq!(heavy_hitters(many()), [0; 0], "each key occurs once");
+        assert_eq!(heavy_hitters((0..8).map(|_| 7)), [0; 0], "too few samples");
         assert_eq!(heavy_hitters((0..100).map(|_| 7)), [7]);
         assert_eq!(heavy_hitters((0..1_000).map(|n| n % 5 + 1)), [1, 2, 3, 4, 5]);
+        assert_eq!(heavy_hitters((0..4_000).map(|n| n % 20 + 1)), [0; 0], "twenty equally busy clients");
+        assert_eq!(heavy_hitters(many().flat_map(|n| [n, 7])), [7], "one key has half of the traffic");
         assert_eq!(
-            heavy_hitters((0..4_000).map(|n| n % 20 + 1)),
+            heavy_hitters((0..1_000).map(|_| 7).chain(1_000..20_000)),
             [0; 0],
-            "twenty clients, and each asks much"
+            "the count has decayed"
         );
-        assert_eq!(heavy_hitters(many().flat_map(|n| [n, 7])), [7], "half of it among many others");
-        assert_eq!(heavy_hitters((0..1_000).map(|_| 7).chain(1_000..20_000)), [0; 0], "it has stopped");
     }
 }

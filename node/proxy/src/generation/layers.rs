@@ -1,10 +1,9 @@
-//! Code of the embedding program that sees requests and responses: tower layers, registered by name like balance
-//! strategies.
+//! Middleware supplied by the embedding program: tower layers, registered by name like load balancing strategies.
 //!
-//! A layer sees the heads of requests and responses; bodies go past it. It may change the header fields and the path of
-//! a request, and the header fields and the status of its response. It may also answer instead of the endpoint, or
-//! refuse. Things it may not change (framing, the host, fields about one connection) are not shown to it, and are
-//! ignored if it sets them.
+//! A layer receives request and response heads; bodies bypass it. It may change the headers and the path of a request,
+//! and the headers and the status of its response. It may also respond in place of the endpoint, or fail the request.
+//! Headers that it may not change (framing, `Host`, hop-by-hop headers) are hidden from it, and are ignored if it sets
+//! them.
 
 use std::{
     cell::RefCell,
@@ -20,12 +19,12 @@ use bytes::Bytes;
 use http::{Request, Response};
 use tower::{BoxError, Layer, Service, ServiceExt, util::UnsyncBoxService};
 
-/// The body of a response as a layer sees it.
+/// The body of a response that passes through a layer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LayerBody {
-    /// The body that the endpoint sends, whatever it is.
+    /// The endpoint's body, passed through unchanged.
     Passing,
-    /// These bytes, in place of the endpoint's.
+    /// These bytes, in place of the endpoint's body.
     Own(Bytes),
 }
 
@@ -71,15 +70,14 @@ impl Layers {
         self.0.keys().map(String::as_str)
     }
 
-    /// Puts these layers around each other, the first outermost. `None`: one of the names is not registered.
+    /// Nests the named layers, the first outermost. Returns `None` if one of the names is not registered.
     pub(crate) fn stack(&self, names: &[String]) -> Option<Next> {
         let next = Next::new(tower::service_fn(forward));
         names.iter().rev().try_fold(next, |next, name| Some(self.0.get(name)?(next)))
     }
 }
 
-/// The service that a layer wraps: the layers inside it, and at last the endpoint. Each request can be sent on only
-/// once.
+/// The service that a layer wraps: the inner layers, and finally the endpoint. Each request can be forwarded only once.
 #[derive(Clone)]
 pub struct Next(Rc<RefCell<BoxedService>>);
 
@@ -110,7 +108,7 @@ impl Service<Request<()>> for Next {
     }
 }
 
-/// Meeting point of a request that has passed all layers and its response.
+/// Hands a request from the innermost layer to the proxy, and the response back to that layer.
 #[derive(Clone, Default)]
 pub(crate) struct LayerBridge(Arc<Mutex<BridgeState>>);
 
@@ -141,14 +139,14 @@ impl LayerBridge {
     }
 }
 
-/// The innermost service: hands the request over and waits for its response.
+/// The innermost service: hands the request to the proxy and waits for the response.
 async fn forward(request: Request<()>) -> ResponseResult {
     let bridge = request.extensions().get::<LayerBridge>().cloned();
-    let bridge = bridge.ok_or("a layer has taken the extensions off the request")?;
+    let bridge = bridge.ok_or("a layer removed the request extensions")?;
     {
         let mut state = bridge.state();
         if std::mem::replace(&mut state.is_used, true) {
-            return Err("a layer has sent the request on twice".into());
+            return Err("a layer forwarded the request twice".into());
         }
         state.request = Some(request);
     }

@@ -1,4 +1,4 @@
-//! Things that TCP sessions and HTTP connections have in common: the tickets they take, their metrics, and how they end.
+//! State common to TCP sessions and HTTP connections: their permits, their metrics, and why they closed.
 
 use std::{os::fd::AsFd, rc::Rc, time::Duration};
 
@@ -12,29 +12,29 @@ use crate::{
     worker::clock::Expiry,
 };
 
-/// An accepted connection. It is counted, and keeps its tickets, until it is dropped.
+/// An accepted connection. It is counted as active, and holds its permits, until it is dropped.
 pub(crate) struct AdmittedConnection {
     app_metrics: Rc<AppMetrics>,
     port_metrics: Rc<PortMetrics>,
-    /// Totals of the generation of a TCP session. An HTTP connection has no generation of its own.
+    /// Stats of the generation of a TCP session. An HTTP connection is not tied to one generation.
     stats: Option<Rc<LocalStats>>,
     accepted_at: Instant,
     close_reason: CloseReason,
     _permits: ConnectionPermits,
 }
 
-/// The tickets that a connection takes: in the node, in the app, on the port and, if the app limits connections per
-/// client, in the client's share.
+/// The permits that a connection holds: for the limits of the node, the app and the port and, if the app limits
+/// connections per client, for that limit.
 pub(crate) type ConnectionPermits = (ConnectionPermit, Permit, Permit, Option<Permit>, Option<SourcePermit>);
 
 /// The reason why a connection ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CloseReason {
     Done,
-    /// The client reset it, or broke off in the middle of something. Clients that only check whether the port is open
-    /// do that.
+    /// The client reset the connection, or closed it in the middle of a message. Clients that only check whether the
+    /// port is open do that.
     ClientReset,
-    /// The target or this proxy broke off.
+    /// The target or this proxy aborted the connection.
     Aborted,
     Idle,
     Cut,
@@ -64,14 +64,14 @@ impl AdmittedConnection {
         }
     }
 
-    /// Records that a TCP session has reached its target, or that the target of a UDP session has answered.
+    /// Records that a TCP session has connected to its target, or that the target of a UDP session has responded.
     pub(crate) fn record_connected(&self) {
         if let Some(stats) = &self.stats {
             stats.record_session(self.accepted_at.elapsed());
         }
     }
 
-    /// Records that a UDP session has sent everything to its target, which answers nothing.
+    /// Records a one-way UDP session: it sent datagrams to a target from which no response is expected.
     #[cfg(target_os = "linux")]
     pub(crate) fn record_one_way(&self) {
         if let Some(stats) = &self.stats {
@@ -79,7 +79,7 @@ impl AdmittedConnection {
         }
     }
 
-    /// Records how the connection ended. A task that dies without doing so counts as [`CloseReason::Aborted`].
+    /// Records why the connection closed. A task that dies without doing so counts as [`CloseReason::Aborted`].
     pub(crate) fn set_close_reason(&mut self, reason: CloseReason) {
         self.close_reason = reason;
     }
@@ -108,7 +108,7 @@ impl Drop for AdmittedConnection {
     }
 }
 
-/// Turns the coming close into a reset, so that the peer cannot take it for a clean end.
+/// Makes the next close send a TCP RST, so that the peer cannot mistake it for a clean shutdown.
 pub(crate) fn reset_on_close(stream: &impl AsFd) {
     // This fails only if the peer has closed already.
     let _closed = SockRef::from(stream).set_linger(Some(Duration::ZERO));

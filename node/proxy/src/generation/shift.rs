@@ -1,4 +1,4 @@
-//! Brings a generation into service in one call, for programs that have no rollout of their own.
+//! Switches an app to a new generation in one call, for programs that have no rollout logic of their own.
 //!
 //! This adds nothing to what [`Proxy`] can do. A caller with canaries, gates and rollbacks takes the steps itself.
 
@@ -22,12 +22,12 @@ pub enum ShiftError {
 }
 
 impl Proxy {
-    /// Prepares a generation, waits until it can serve, gives it the traffic of its ports, and removes the other
-    /// generations of the app. Nothing breaks: running sessions live on with the generation they have.
+    /// Prepares a generation, waits until it can serve, routes the traffic of its ports to it, and removes the other
+    /// generations of the app. No connection is interrupted: running sessions continue on their generation.
     ///
-    /// A generation can serve when each pool has an available endpoint, or when all its names are resolved and all its
-    /// endpoints checked without finding one: waiting longer would not help then. So the wait is limited by the
-    /// timeouts of checks and lookups.
+    /// A generation can serve when each pool has an available endpoint, or when all of the pool's DNS lookups and
+    /// health checks have finished without finding one, since waiting longer would not help. The wait is therefore
+    /// bounded by the timeouts of health checks and lookups.
     pub async fn shift(&self, config: AppConfig) -> Result<(), ShiftError> {
         let (app, generation) = (config.app.clone(), config.generation);
         let mut changed = self.changed();
@@ -45,7 +45,7 @@ impl Proxy {
         self.serve(&app, generation)?;
         for old in self.status_of([&*app]) {
             if old.generation != generation {
-                // A generation that is gone already is as good as removed.
+                // It is not an error if the generation was already removed.
                 let _already_removed = self.remove(&app, old.generation, None);
             }
         }

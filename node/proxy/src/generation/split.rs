@@ -1,34 +1,34 @@
-//! Decides which of two generations takes a client.
+//! Decides which of two generations serves a client during a traffic split.
 //!
-//! A client that is known by its own address stays with its generation as long as the share does not change. As the
-//! share grows, clients only ever move to the newer generation. Each rollout draws the clients anew, and all nodes draw
-//! alike.
+//! A client that is identified by its own address stays on its generation while the percentage is unchanged. As the
+//! percentage grows, clients only ever move to the newer generation. The hash is seeded with the generation number, so
+//! each rollout selects different clients, and all nodes select the same ones.
 //!
-//! Behind a balancer that does not name its clients, all have the same address. There each connection is drawn, and
-//! where one connection carries most of the requests, each request.
+//! Behind a load balancer that does not forward client addresses, all clients have the same address. Traffic is then
+//! split per connection, or per request where one connection carries most of the requests.
 
 use std::net::{IpAddr, SocketAddr};
 
 use crate::generation::heavy_hitters::HeavyHitters;
 
-/// The client of a connection or request, as far as it is known.
+/// Identifies the client of a connection or request for a traffic split.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SplitKey {
-    /// Address that the connection comes from, or the client's address as a trusted proxy named it.
+    /// The peer address of the connection, or the client address forwarded by a trusted proxy.
     pub(crate) address: SocketAddr,
     pub(crate) kind: AddressKind,
     /// Whether this is one request of a connection that may carry more of them.
     pub(crate) is_request: bool,
 }
 
-/// Meaning of a client's address.
+/// What kind of source an address belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AddressKind {
-    /// A client, named by a trusted proxy.
+    /// A client address forwarded by a trusted proxy.
     Forwarded,
-    /// The sender of the connection: a client, or a balancer that nobody has told us about.
+    /// The direct peer: a client, or a load balancer that is not configured as one.
     Peer,
-    /// A balancer that has not named its client.
+    /// A known load balancer that did not forward a client address.
     Balancer,
 }
 
@@ -37,15 +37,15 @@ impl SplitKey {
         SplitKey { address, kind: AddressKind::Peer, is_request: false }
     }
 
-    /// Returns the key by which the share is drawn: address, connection or request, the widest that is not most of the
-    /// traffic. `random` is the key of a request.
+    /// Returns the key to hash for the split: the coarsest of address, connection and request that does not dominate
+    /// the traffic. `random` is the key of a request.
     fn hash_key(self, heavy_hitters: &HeavyHitters, random: u64) -> u64 {
         let address = address_bits(self.address.ip());
         if self.kind == AddressKind::Forwarded {
             return address;
         }
         let connection = mix(address ^ u64::from(self.address.port()).rotate_left(32));
-        // The connection is counted from its first request on, whatever is concluded about the address.
+        // Count the connection from its first request, whether or not the address is a heavy hitter.
         let is_shared_connection = self.is_request && heavy_hitters.connections.observe(connection);
         let is_shared_address =
             self.kind == AddressKind::Balancer || heavy_hitters.addresses.observe(address);
@@ -68,7 +68,7 @@ pub(crate) fn selects_newer(
     is_in_share(newer, percent, split_key.hash_key(heavy_hitters, random))
 }
 
-/// Draws by the upper half of the hash, scaled to 0..100 without the bias and the cost of a division.
+/// Compares `percent` with the upper half of the hash, scaled to 0..100 without the bias and the cost of a division.
 fn is_in_share(newer: u64, percent: u8, key: u64) -> bool {
     ((mix(key ^ mix(newer)) >> 32) * 100) >> 32 < u64::from(percent)
 }
@@ -85,8 +85,8 @@ fn address_bits(address: IpAddr) -> u64 {
     }
 }
 
-/// The finalizer of SplitMix64 (Steele, Lea and Flood 2014): every bit of the input changes every bit of the output. It
-/// is no secret, so a client that can choose its address can choose its generation.
+/// The finalizer of SplitMix64 (Steele, Lea and Flood 2014): every input bit affects every output bit. It is not keyed
+/// with a secret, so a client that can choose its address can choose its generation.
 fn mix(bits: u64) -> u64 {
     let mut z = bits.wrapping_add(0x9E37_79B9_7F4A_7C15);
     z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -130,7 +130,7 @@ mod tests {
     fn another_rollout_selects_other_clients_and_a_mapped_address_is_the_same_client() {
         let taken = |generation| clients().filter(move |client| newer_share(generation, 10, *client));
         let again = taken(7).filter(|client| newer_share(8, 10, *client)).count();
-        assert!((200..800).contains(&again), "{again} of 4,000 were drawn twice");
+        assert!((200..800).contains(&again), "{again} of 4,000 were selected twice");
         for client in clients().take(1_000) {
             let IpAddr::V4(address) = client else { panic!("the first ones are IPv4") };
             let mapped = IpAddr::V6(address.to_ipv6_mapped());
@@ -138,7 +138,7 @@ mod tests {
         }
     }
 
-    /// Returns how many of a thousand choices fall on the newer generation.
+    /// Returns how many of a thousand choices select the newer generation.
     fn newer_per_thousand(
         percent: u8,
         heavy_hitters: &HeavyHitters,
@@ -163,7 +163,7 @@ mod tests {
             ("requests on connections of their own", |n| peer(1, 1_024 + n, true)),
             ("requests on one connection", |_| peer(1, 1_024, true)),
             ("requests on four connections", |n| peer(1, 1_024 + n % 4, true)),
-            ("a balancer that is known", |n| SplitKey {
+            ("a known load balancer", |n| SplitKey {
                 kind: AddressKind::Balancer,
                 ..peer(1, 1_024 + n, false)
             }),

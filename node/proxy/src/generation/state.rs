@@ -1,8 +1,8 @@
 //! A generation: one immutable, compiled app, and what each worker derives from it.
 //!
 //! [`Generation`] is shared and never changes. [`LocalGeneration`] is built once per worker, when the first connection
-//! or request there needs it, and holds only `Rc`s and cells. Sessions keep neither of them: they keep a [`GenerationGuard`], which
-//! is two words and a count.
+//! or request there needs it, and holds only `Rc`s and cells. Sessions hold neither of them, only a
+//! [`GenerationGuard`], which is two words and a count.
 
 use std::{
     cell::{OnceCell, RefCell},
@@ -55,10 +55,10 @@ use crate::{
 
 /// One compiled app. Immutable.
 pub(crate) struct Generation {
-    /// Number that is unique in the process, even among generations with the same number of the same app.
+    /// Process-wide unique id, which differs even between generations with the same app and generation number.
     pub(crate) uid: u64,
-    /// The configuration without its routes and pools. Those are in `router` and `pools`, because an empty map saves
-    /// memory and a map of one entry costs as much as a map of eleven.
+    /// The configuration without its routes and pools, which are in `router` and `pools`. This saves memory: an empty
+    /// `BTreeMap` allocates nothing, while one entry costs as much as eleven.
     pub(crate) config: AppConfig,
     pub(crate) router: Arc<Router>,
     /// Digest of the whole configuration.
@@ -72,20 +72,20 @@ pub(crate) struct Generation {
     /// Open connections of the app, over all its generations.
     pub(crate) connection_limit: Arc<ConnectionLimit>,
     pub(crate) membership: Arc<Membership>,
-    /// Rules for client addresses; `None`: everybody may connect.
+    /// Access rules for client addresses; `None` = all clients may connect.
     pub(crate) access_rules: Option<Arc<AccessRules>>,
-    /// Requests and sessions in progress, if they are limited.
+    /// Limits on concurrent requests and sessions, if any are configured.
     pub(crate) concurrency_limits: Option<Arc<ConcurrencyLimits>>,
-    /// Checks that requests must pass besides that of their address; `None` = none.
+    /// Authentication that requests must pass in addition to the address rules; `None` = none.
     pub(crate) auth: Option<Arc<Auth>>,
     pub(crate) auth_pools: AuthPools,
     /// Whether any port has a CA for client certificates.
     pub(crate) verifies_client_certificates: bool,
     /// Rate limits of clients, if there are any.
     pub(crate) rate_limits: Option<Arc<RateLimiter>>,
-    /// Work that each port does before the protocol begins, in the order of `config.ports`.
+    /// The listener filters of each port (PROXY header, TLS), in the order of `config.ports`.
     pub(crate) listener_filters: Vec<Option<Arc<ListenerFilters>>>,
-    /// The names that the app claims on each port, in the order of `config.ports`.
+    /// The host names that the app claims on each port, in the order of `config.ports`.
     pub(crate) host_claims: Arc<[HostClaims]>,
     pub(crate) filters: Arc<[Arc<Filter>]>,
 }
@@ -107,11 +107,11 @@ impl Generation {
     }
 }
 
-/// Count of the users of a generation: one cell per worker, each with a single writer.
+/// Number of sessions, requests and tunnels that use a generation: one counter per worker, each with a single writer.
 #[derive(Debug)]
 pub(crate) struct UserCount(Box<[PaddedCount]>);
 
-/// Each cell has a cache line of its own, so that workers do not slow each other down.
+/// A counter on its own cache line, to avoid false sharing between workers.
 #[repr(align(128))]
 #[derive(Debug, Default)]
 struct PaddedCount(AtomicU64);
@@ -126,7 +126,7 @@ impl UserCount {
     }
 }
 
-/// One worker's cell of [`UserCount`].
+/// One worker's counter in a [`UserCount`].
 pub(crate) struct LocalUserCount {
     shared: Arc<UserCount>,
     worker: usize,
@@ -150,11 +150,11 @@ impl LocalUserCount {
     }
 }
 
-/// One user of a generation: a TCP session, a request or a tunnel. Dropping it ends the use.
+/// Marks a generation as in use by one TCP session, request or tunnel, until it is dropped.
 pub(crate) struct GenerationGuard(Rc<LocalUserCount>);
 
 impl GenerationGuard {
-    /// Returns the id that [`crate::worker::clock::Clock::abort_generation`] must be given to end this user.
+    /// Returns the generation id to pass to [`crate::worker::clock::Clock::abort_generation`] to abort the holder of this guard.
     pub(crate) fn generation(&self) -> u64 {
         self.0.generation
     }
@@ -178,7 +178,7 @@ pub(crate) struct LocalGeneration {
     pub(crate) layers: Option<Next>,
     /// Filters that requests pass through before the layers.
     pub(crate) filters: Vec<Rc<LocalFilter>>,
-    /// What records of the log say of the app; made with the first one.
+    /// The app's fields in access log records; created with the first record.
     log: OnceCell<Arc<log::LogSource>>,
 }
 
@@ -209,7 +209,7 @@ impl LocalGeneration {
     }
 }
 
-/// One worker's view of a pool: the published endpoints with its own counts, and its own strategy.
+/// One worker's view of a pool: the published endpoints with the worker's own counters and load balancer.
 pub(crate) struct LocalPool {
     upstream: Arc<Upstream>,
     pub(crate) app: Arc<str>,
@@ -218,17 +218,17 @@ pub(crate) struct LocalPool {
     balance: Box<dyn Balance>,
     /// Whether the strategy needs the response times of endpoints.
     pub(crate) tracks_latency: bool,
-    /// Whether the app wants to know of each target what became of its requests.
+    /// Whether the app records request outcomes per target.
     pub(crate) has_target_metrics: bool,
     wants_key: bool,
     limits: Option<EndpointLimits>,
     view: RefCell<Rc<EndpointView>>,
 }
 
-/// Limits on what may be in progress at each address of a pool; 0 = no limit.
+/// Limits on concurrent requests and sessions per endpoint of a pool; 0 = no limit.
 struct EndpointLimits {
     pool: Arc<PoolLimits>,
-    /// Number from which on other addresses are preferred.
+    /// Concurrency at or above which other endpoints are preferred.
     soft: usize,
     hard: usize,
 }
@@ -237,15 +237,15 @@ struct EndpointLimits {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PickError {
     NoEndpoint,
-    /// Every endpoint has as much in progress as it may have.
+    /// Every endpoint is at its concurrency limit.
     AtCapacity,
 }
 
-/// A published set of endpoints and, index by index, what this worker knows about each.
+/// A published set of endpoints, with this worker's state for each at the same index.
 pub(crate) struct EndpointView {
     pub(crate) set: Arc<EndpointSet>,
     pub(crate) endpoints: Vec<Rc<LocalEndpoint>>,
-    /// Requests and sessions that all workers have in progress at each endpoint; empty if they are not limited.
+    /// Requests and sessions in progress at each endpoint, across all workers; empty if they are not limited.
     semaphores: Vec<Arc<Semaphore>>,
 }
 
@@ -297,8 +297,8 @@ impl LocalPool {
         Rc::clone(&view)
     }
 
-    /// Returns the host for a request that names none: the one that health checks ask for, or the target as it is
-    /// written.
+    /// Returns the `Host` for a request without one: the host of the HTTP health check, or else the first target as
+    /// configured.
     pub(crate) fn default_host(&self) -> &str {
         let checked = match &self.config.check.kind {
             CheckKind::Http { host, .. } => host.as_deref(),
@@ -308,7 +308,7 @@ impl LocalPool {
         let host = checked.or_else(target).unwrap_or_default();
         // The port is a part of the host unless it is the default port of the scheme (RFC 9110 §7.2).
         let host = host.strip_suffix(":80").unwrap_or(host);
-        // The path of a socket file and the name of a service are no hosts.
+        // A Unix socket path or a service name is not a valid host.
         if headers::is_host(host.as_bytes()) { host } else { "localhost" }
     }
 
@@ -317,12 +317,12 @@ impl LocalPool {
         self.wants_key.then_some(&self.config.balance.hash_on)
     }
 
-    /// Returns the queue of requests and sessions that wait for an address of this pool.
+    /// Returns the queue of requests and sessions that wait for capacity in this pool.
     pub(crate) fn wait_queue(&self) -> Option<&Arc<WaitQueue>> {
         self.limits.as_ref().map(|bounds| &bounds.pool.queue)
     }
 
-    /// Chooses an endpoint that was not tried yet. Takes a berth there if berths are counted.
+    /// Picks an endpoint that was not tried yet, and acquires a permit for it if concurrency is limited.
     pub(crate) fn pick(
         &self,
         worker: &Worker,
@@ -347,7 +347,7 @@ impl LocalPool {
             }
             let start = key.unwrap_or(random);
             while let Some(other) = pick_spillover(&view.set.available, in_use, max, tried, start) {
-                // Another worker may have taken the berth in the meantime.
+                // Another worker may have taken the last permit in the meantime.
                 if let Some(taken) = take(other, max) {
                     return Ok(taken);
                 }
@@ -357,7 +357,7 @@ impl LocalPool {
         reserve.copied().find_map(|endpoint| take(endpoint, hard)).ok_or(PickError::AtCapacity)
     }
 
-    /// Takes a berth at this endpoint, if berths are counted.
+    /// Acquires a permit for this endpoint, if concurrency is limited.
     pub(crate) fn acquire_permit(
         &self,
         view: &EndpointView,
@@ -384,7 +384,7 @@ impl LocalPool {
     }
 }
 
-/// Chooses an endpoint from the reserve, which is used when nothing else is left.
+/// Picks an untried reserve endpoint (a backup, or one in another zone). Used when no other endpoint is left.
 fn pick_reserve(set: &EndpointSet, tried: &[u32], random: u64) -> Option<u32> {
     let (before, from) = set.reserve.split_at(upstream::scale_to(random, set.reserve.len()));
     from.iter().chain(before).copied().find(|endpoint| !tried.contains(endpoint))
@@ -396,28 +396,28 @@ pub(crate) struct ActiveConfig {
     pub(crate) generation: Arc<Generation>,
     pub(crate) protocol: Protocol,
     pub(crate) max_connections: usize,
-    /// Work to do before the protocol begins; `None` for most ports.
+    /// Steps that run before the application protocol (PROXY header, TLS); `None` for most ports.
     pub(crate) listener_filters: Option<Arc<ListenerFilters>>,
-    /// Rules for client addresses; `None`: everybody may connect.
+    /// Access rules for client addresses; `None` = all clients may connect.
     pub(crate) access_rules: Option<Arc<AccessRules>>,
     /// Redirect that all requests get instead of being served.
     pub(crate) redirect: Option<Arc<Redirect>>,
-    /// Whether the port is closing. It still takes everything, and asks HTTP clients to reconnect elsewhere.
+    /// Whether the port is closing. It still accepts all traffic, but signals HTTP clients to reconnect elsewhere.
     pub(crate) closing: bool,
-    /// The share of another generation; `None`: this one takes every client.
+    /// The traffic split with an older generation; `None` = this generation gets every client.
     pub(crate) split: Option<TrafficSplit>,
-    /// Whether the app speaks HTTP/3 on the UDP port of the same number, so that its clients are told.
+    /// Whether the app serves HTTP/3 on the UDP port of the same number, which is then advertised to clients.
     pub(crate) has_http3: bool,
-    /// Whether this is a private way in that only this node's own probes use.
+    /// Whether this is a private listener that only this node's probes use.
     pub(crate) is_probe_listener: bool,
-    /// Number of datagrams that answer one of a client; 0 = not known.
+    /// Number of response datagrams expected for each client datagram; 0 = unknown.
     pub(crate) udp_responses: u32,
 }
 
-/// Division of the clients while traffic moves from one generation to another.
+/// The split of clients between two generations while traffic moves from one to the other.
 #[derive(Clone)]
 pub(crate) struct TrafficSplit {
-    /// Percentage of the clients that go to the generation that holds this, which is the newer one.
+    /// Percentage of the clients that go to the newer generation, whose config contains this split.
     pub(crate) percent: u8,
     /// The older generation, which takes all other clients. It is not split itself.
     pub(crate) older: Arc<ActiveConfig>,
@@ -433,7 +433,7 @@ impl ActiveConfig {
         ActiveConfig { closing, split, ..self.clone() }
     }
 
-    /// The TLS that the port terminates.
+    /// Returns the TLS settings, if the port terminates TLS.
     pub(crate) fn tls(&self) -> Option<&Tls> {
         self.listener_filters.as_ref()?.tls.as_deref()
     }
@@ -448,14 +448,14 @@ impl ActiveConfig {
         self.tls().is_some_and(|tls| tls.config.client_ca.is_some())
     }
 
-    /// Whether a connection from `sender` is accepted. A proxy that is trusted to name the client of each request
-    /// always is: there the client is judged.
+    /// Whether a connection from `peer` is accepted. On HTTP ports a trusted proxy is always accepted, because the
+    /// access rules are applied to the forwarded client address of each request instead.
     pub(crate) fn admits(&self, peer: IpAddr) -> bool {
         let is_trusted_proxy = || self.protocol.is_http() && self.trusts(peer);
         self.access_rules.as_ref().is_none_or(|access_rules| access_rules.allows(peer) || is_trusted_proxy())
     }
 
-    /// Learns from a request who its client is, if its sender is trusted to say so.
+    /// Updates the client info from the forwarding headers of a request, if the peer is a trusted proxy.
     pub(crate) fn read_forwarded(&self, client_info: &mut ClientInfo, request: &Head) {
         let trusted = self
             .listener_filters
@@ -467,7 +467,7 @@ impl ActiveConfig {
         }
     }
 
-    /// Whether `sender` is trusted to name its clients.
+    /// Whether `peer` is a trusted proxy.
     pub(crate) fn trusts(&self, peer: IpAddr) -> bool {
         self.listener_filters.as_ref().is_some_and(|filters| filters.trusted_proxies.contains(peer))
     }
@@ -486,7 +486,7 @@ impl ActiveConfig {
 }
 
 impl ActiveConfig {
-    /// Returns what a generation serves on the port at this index of its configuration.
+    /// Returns the config for the port at `index` in the generation's `config.ports`.
     pub(crate) fn new(generation: &Arc<Generation>, index: usize) -> ActiveConfig {
         let port = &generation.config.ports[index];
         let is_matching_http3 = |other: &PortConfig| {
@@ -510,20 +510,20 @@ impl ActiveConfig {
     }
 }
 
-/// One worker's view of a [`ActiveConfig`], for the connections and requests that arrive now.
+/// One worker's view of an [`ActiveConfig`], for new connections and requests.
 pub(crate) struct WorkerConfig {
     pub(crate) shared: Arc<ActiveConfig>,
     pub(crate) local: Rc<LocalGeneration>,
-    /// Metrics of the app. Connections through a private way in have metrics of their own.
+    /// Metrics of the app. Connections through a probe listener have separate metrics.
     pub(crate) app_metrics: Rc<AppMetrics>,
-    /// Totals by which generations are compared; `None`: what arrives here is not compared.
+    /// Stats by which a rollout compares generations; `None` for a probe listener, whose traffic is excluded.
     pub(crate) stats: Option<Rc<LocalStats>>,
     pub(crate) port_metrics: Rc<PortMetrics>,
-    /// Metrics of TLS, if this port terminates it.
+    /// TLS metrics, if this port terminates TLS.
     pub(crate) tls: Option<Rc<TlsMetrics>>,
-    /// Metrics of datagrams, if this port is UDP.
+    /// Datagram metrics, if this is a UDP port.
     pub(crate) udp: Option<Rc<UdpMetrics>>,
-    /// The percentage of the clients that go here, and what serves the others.
+    /// During a traffic split: the percentage of clients for this generation, and the config that serves the others.
     pub(crate) split: Option<(u8, Rc<WorkerConfig>)>,
 }
 

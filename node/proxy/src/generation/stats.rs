@@ -1,8 +1,8 @@
-//! Totals of one generation, by which a rollout compares it with another one.
+//! Per-generation stats, which a rollout uses to compare two generations.
 //!
-//! These are separate from the metrics, which count per app whichever generation serves. Each worker has its own cells
-//! with a single writer, so counting is a load and a store. Nothing is buffered: a reader sees every request as soon as
-//! it has ended.
+//! These are separate from the metrics, which count per app regardless of the generation. Each worker has its own
+//! single-writer counters, so counting is a load and a store. Nothing is buffered: a request is visible to readers as
+//! soon as it has ended.
 
 use std::{
     sync::{
@@ -16,28 +16,28 @@ use crate::metrics::LATENCY_BUCKETS;
 
 const BUCKETS: usize = LATENCY_BUCKETS.len() + 1;
 
-/// Totals of a generation since it was prepared on this node.
+/// Cumulative counters of a generation since it was prepared on this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GenerationStats {
     /// Number of HTTP requests that ended, and of TCP sessions that reached a target or found none.
     pub requests: u64,
-    /// Number of requests answered with 5xx, by the target or by the proxy.
+    /// Number of requests with a 5xx response, from the target or from the proxy.
     pub errors: u64,
     /// Number of TCP sessions that found no target.
     pub unreached: u64,
-    /// Number of TCP sessions that the target reset, and of responses that broke off. Resets by a client are not
-    /// counted, because the generation does not cause them.
+    /// Number of TCP sessions that the target reset, and of truncated responses. Resets by a client are not counted,
+    /// because the generation does not cause them.
     pub resets: u64,
-    /// Number of connections refused before a request or session began: by the app's access lists or limits, for lack
-    /// of a PROXY header, or because the first bytes of the client made no sense.
+    /// Number of connections rejected before a request or session began: by the app's access lists or limits, for lack
+    /// of a PROXY header, or because the client's first bytes were malformed.
     pub rejected: u64,
-    /// Number of requests and sessions by duration: one bucket for each of [`LATENCY_BUCKETS`], and a last one for
-    /// everything slower. A request counts from its head to the end of its response, a TCP session from accept until it
-    /// reaches its target.
+    /// Latency histogram of requests and sessions: one bucket for each of [`LATENCY_BUCKETS`], and a last one for
+    /// everything slower. A request is timed from its head to the end of its response, a TCP session from accept until
+    /// it is connected to its target.
     pub latency: [u64; BUCKETS],
 }
 
-/// The totals of one generation, in cells for each worker.
+/// The stats of one generation, with one set of counters per worker.
 #[derive(Debug)]
 pub(crate) struct SharedStats(Box<[Counters]>);
 
@@ -73,7 +73,7 @@ impl SharedStats {
     }
 }
 
-/// One worker's cells of [`SharedStats`].
+/// One worker's counters in [`SharedStats`].
 pub(crate) struct LocalStats {
     shared: Arc<SharedStats>,
     worker: usize,
@@ -91,7 +91,7 @@ impl LocalStats {
         self.record_latency(elapsed);
     }
 
-    /// Counts a TCP session. `took` is the time until it reached its target.
+    /// Counts a TCP session. `elapsed` is the time until it was connected to its target.
     pub(crate) fn record_session(&self, elapsed: Duration) {
         self.record_latency(elapsed);
     }

@@ -1,7 +1,7 @@
-//! Guards: they decide whether a client may ask at all, where an app wants to know more of it than its address.
+//! Request authentication and authorization: Basic auth, JWT, forward auth and `ext_authz`, as well as request signing.
 //!
-//! All guards fail closed: if a client cannot be checked in time, it is answered with 503, and nothing of its request
-//! goes on. An app without guards pays one comparison per request.
+//! All checks fail closed: if a client cannot be verified in time, it receives a 503, and no part of its request is
+//! forwarded. An app without auth pays one comparison per request.
 
 use std::{sync::Arc, time::Duration};
 
@@ -48,7 +48,7 @@ use forward::ForwardAuth;
 use jwks::{JwksCache, JwksSource};
 use jwt::JwtError;
 
-/// The guards of an app. Generations with the same settings share them, and with them what they have learned.
+/// The auth providers of an app. Generations with the same settings share them, including their caches.
 pub(crate) struct Auth {
     app: Arc<str>,
     config: AccessConfig,
@@ -58,21 +58,21 @@ pub(crate) struct Auth {
     signer: Option<Arc<dyn Sign>>,
 }
 
-/// Checks tokens, and keeps the keys for that up to date.
+/// Verifies JWTs, and keeps the key set (JWKS) up to date.
 struct JwtAuth {
     config: JwtConfig,
     keys: Arc<JwksCache>,
     _stop: DropGuard,
 }
 
-/// The pools that guards ask, by their index in a generation.
+/// The pools of the external authorization services, as indexes into a generation's pools.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct AuthPools {
     forward: Option<usize>,
     grpc: Option<usize>,
 }
 
-/// The app's name, the registered signers, and the tasks and runtime that guards are created with.
+/// What an app's auth providers are built with: its name and group, the registered signers, and a task tracker and runtime.
 pub(crate) struct AuthContext<'a> {
     pub(crate) app: &'a Arc<str>,
     pub(crate) membership: &'a Arc<Membership>,
@@ -82,7 +82,7 @@ pub(crate) struct AuthContext<'a> {
 }
 
 impl AuthPools {
-    /// Finds the pools. `names`: the names of the generation's pools, in order.
+    /// Resolves the configured pool names to indexes. `names`: the names of the generation's pools, in order.
     pub(crate) fn resolve<'a>(
         config: &AccessConfig,
         names: impl Iterator<Item = &'a String> + Clone,
@@ -96,8 +96,8 @@ impl AuthPools {
 }
 
 impl Auth {
-    /// Creates the guards of an app. `None`: only the client's address matters. `before`: the guards of the latest
-    /// generation, which are kept if the settings are the same.
+    /// Creates the auth providers of an app. `None`: the app has at most IP allow and deny lists. `previous`: the
+    /// providers of the latest generation, which are reused if the settings are the same.
     pub(crate) fn compile(
         config: &AccessConfig,
         previous: Option<&Arc<Auth>>,
@@ -109,8 +109,8 @@ impl Auth {
         }
         let config = AccessConfig { allow: Vec::new(), deny: Vec::new(), ..config.clone() };
         if let Some(previous) = previous.filter(|previous| previous.config == config) {
-            // A file may have changed since. It is read again now, so that nothing is prepared that could not be
-            // started a second time.
+            // A file may have changed since. Reload it now, so that no generation is prepared that would fail to load
+            // after a restart.
             previous.basic.as_ref().map_or(Ok(()), BasicAuth::reload)?;
             let keys = previous.jwt.as_ref().map(|jwt_auth| &jwt_auth.keys);
             keys.map_or(Ok(()), |keys| keys.reload(context.app))
@@ -120,14 +120,14 @@ impl Auth {
         if let Some(forward) = forward {
             let invalid = forward.copy.iter().find(|name| !forward::may_be_copied(name));
             if let Some(name) = invalid {
-                return Err(format!("access: `{name}` is not a field that a service may set"));
+                return Err(format!("access: an authorization service cannot set the header `{name}`"));
             }
         }
         let signer = match signer {
             None => None,
-            Some(name) => Some(
-                context.signers.get(name).ok_or_else(|| format!("access: there is no signer `{name}`"))?,
-            ),
+            Some(name) => {
+                Some(context.signers.get(name).ok_or_else(|| format!("access: unknown signer `{name}`"))?)
+            }
         };
         Ok(Some(Arc::new(Auth {
             app: Arc::clone(context.app),
@@ -139,13 +139,13 @@ impl Auth {
         })))
     }
 
-    /// Whether there are files that [`Auth::refresh`] has to look at.
+    /// Whether there are files that [`Auth::refresh`] has to poll for changes.
     pub(crate) fn has_files(&self) -> bool {
         let keys = self.jwt.as_ref().map(|jwt_auth| &jwt_auth.keys);
         self.basic.as_ref().is_some_and(BasicAuth::has_file) || keys.is_some_and(|keys| keys.has_file())
     }
 
-    /// Reads changed files again. If a file is not in order, the last good content stays.
+    /// Reloads files that have changed. If a file is invalid, its last valid content stays in use.
     pub(crate) fn refresh(&self) {
         if let Some(basic) = &self.basic {
             basic.refresh(&self.app);
@@ -155,7 +155,7 @@ impl Auth {
         }
     }
 
-    /// Lets a request pass, with the changes that its guards want. `Err`: what its client is answered.
+    /// Runs all auth providers on a request, and applies their changes to it. `Err`: the response for the client.
     pub(super) async fn check_access<C: Downstream>(
         &self,
         connection: &mut Connection<C>,
@@ -214,7 +214,7 @@ impl Auth {
             head: request,
         };
         let headers = signer.sign(&unsigned).map_err(|error| {
-            tracing::warn!(%error, "sign a request");
+            tracing::warn!(%error, "failed to sign the request");
             ProxyError::AuthUnavailable
         })?;
         for (name, value) in headers {
@@ -253,9 +253,9 @@ impl JwtAuth {
     ) -> Result<(), ProxyError> {
         let name = &self.config.header;
         let denied = |reason: JwtError| {
-            tracing::debug!(why = ?reason, "token refused");
+            tracing::debug!(why = ?reason, "JWT rejected");
             metrics.jwt_denied.inc();
-            // RFC 6750 §3.1: a client that sent no token is not told of an error.
+            // RFC 6750 §3.1: a request without a token gets no error code.
             unauthorized(match reason {
                 JwtError::Missing => "WWW-Authenticate: Bearer\r\n",
                 _ => "WWW-Authenticate: Bearer error=\"invalid_token\"\r\n",
@@ -283,23 +283,23 @@ impl JwtAuth {
     }
 }
 
-/// The time in seconds since 1970.
+/// The current time in seconds since the Unix epoch.
 fn unix_time() -> f64 {
-    #[allow(clippy::disallowed_methods, reason = "a token is good until a time of day")]
+    #[allow(clippy::disallowed_methods, reason = "tokens expire at a wall-clock time")]
     let now = std::time::SystemTime::now();
     now.duration_since(std::time::UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64())
 }
 
-/// The value of the first field with this name.
+/// The value of the first header with this name.
 fn header_value<'a>(request: &'a Head, name: &str) -> Option<&'a [u8]> {
     request.iter().find(|header| header.name.eq_ignore_ascii_case(name.as_bytes())).map(|header| header.value)
 }
 
-/// The body of every 401 that is not the answer of a service, and the line that says what it is.
+/// The body of every 401 that the proxy generates itself, and its `Content-Type` header line.
 const UNAUTHORIZED_BODY: &[u8] = b"not allowed\n";
 const CONTENT_TYPE_TEXT: &str = "Content-Type: text/plain\r\n";
 
-/// A 401 with this challenge, which is a whole line.
+/// Builds a 401. `challenge`: a complete `WWW-Authenticate` header line.
 fn unauthorized(challenge: &str) -> ProxyError {
     let header_lines = format!("{challenge}{CONTENT_TYPE_TEXT}").into_bytes();
     ProxyError::from_response(LocalResponse {
@@ -309,14 +309,14 @@ fn unauthorized(challenge: &str) -> ProxyError {
     })
 }
 
-/// Returns the challenge of a 401 that [`unauthorized`] has made; `None` for every other answer.
+/// Returns the challenge of a 401 built by [`unauthorized`]; `None` for any other response.
 pub(super) fn challenge_of(response: &LocalResponse) -> Option<&[u8]> {
     let is_own = response.status == 401 && response.body == UNAUTHORIZED_BODY;
     response.header_lines.strip_suffix(CONTENT_TYPE_TEXT.as_bytes()).filter(|_| is_own)
 }
 
-/// Turns the outcome of asking a service into an answer for the client: an answer of the service goes on as it is, and
-/// everything that went wrong becomes a 503. Counts either.
+/// Maps the error of an external authorization check to the client's response, and counts it: a denial by the service
+/// is forwarded unchanged, and any failure becomes a 503.
 fn fail_closed(
     error: ProxyError,
     denied: &crate::metrics::LocalCounter,
@@ -335,7 +335,7 @@ fn fail_closed(
     }
 }
 
-/// Lets no phase last longer than `timeout` from now on. Returns the bound that was set before.
+/// Lowers the connection's hard deadline to at most `timeout` from now. Returns the previous hard deadline.
 fn tighten_deadline<C: Downstream>(connection: &mut Connection<C>, timeout: Duration) -> u64 {
     let previous = connection.deadline.hard_deadline();
     let until = connection.worker.clock.now().saturating_add(millis(timeout));
@@ -343,7 +343,7 @@ fn tighten_deadline<C: Downstream>(connection: &mut Connection<C>, timeout: Dura
     previous
 }
 
-/// Waits for a guard, but no longer than `timeout`. `None`: it was not done in time.
+/// Waits for an auth check for at most `timeout`. `None`: it timed out.
 async fn with_timeout<C: Downstream, F: Future>(
     connection: &mut Connection<C>,
     timeout: Duration,

@@ -1,8 +1,8 @@
-//! Bodies in transit: their old framing is taken off, the new framing is put on.
+//! Streams message bodies: decodes the incoming framing and encodes the outgoing one.
 //!
-//! No body is collected. Each direction has one lent buffer, and the next read waits until everything of the last one
-//! is written. Chunks are decoded and encoded again, so no two readers can split them differently. Those of a request
-//! are read strictly; those of a response may end their lines in a bare LF.
+//! Bodies are never buffered in full. Each direction uses one pooled buffer, and the next read waits until all data of
+//! the previous one is written. Chunks are decoded and re-encoded, so two parsers cannot disagree about their
+//! boundaries. Request chunks are parsed strictly; response chunks may end their lines with a bare LF.
 
 use std::{
     io::{self, IoSlice},
@@ -30,26 +30,26 @@ use crate::{
     worker::buffers::{ReadBufferPool, Recycle, take_cleared},
 };
 
-/// Longest line with the size of a chunk and its extensions, in bytes. Known extensions have about a hundred.
+/// Longest chunk-size line, including extensions, in bytes. Known extensions take about a hundred.
 const CHUNK_LINE_MAX: usize = 1024;
 /// Largest trailer section of a body, in bytes.
 const TRAILER_BYTES_MAX: usize = 16 * 1024;
-/// Most trailers of a body.
+/// Maximum number of trailers per body.
 const TRAILERS_MAX: usize = 100;
-/// Largest piece of a body that is copied behind the head or chunk size before it, so that both leave in one plain
-/// write. A larger piece is written from where it lies: a gathering write costs the kernel about as much as copying
-/// this many bytes.
+/// Largest piece of a body that is copied after the preceding head or chunk size, so that both are sent in one plain
+/// write. A larger piece is written in place: a vectored write costs the kernel about as much as copying this many
+/// bytes.
 const COPY_MAX: usize = 4 * 1024;
 
-/// A connection, or one stream of a connection. It carries either text, or frames that say themselves where a body
-/// ends.
+/// The connection or stream that carries a body: either an HTTP/1 byte stream, or an HTTP/2 or HTTP/3 stream, whose
+/// frames delimit the body.
 pub(crate) trait BodyIo: AsyncRead + AsyncWrite + Unpin {
-    /// Whether bodies go in frames instead of text.
+    /// Whether bodies are carried in HTTP/2 or HTTP/3 frames instead of an HTTP/1 byte stream.
     fn is_framed(&self) -> bool {
         false
     }
-    /// Sends some of `bytes`, and returns how many. If the third argument is there, these are the last bytes of the
-    /// body, and it holds the trailers as field lines.
+    /// Sends some of `bytes`, and returns how many. If the third argument is `Some`, these are the last bytes of the
+    /// body, and it holds the trailers as header lines.
     fn poll_send_frame(
         &mut self,
         cx: &mut Context<'_>,
@@ -58,13 +58,13 @@ pub(crate) trait BodyIo: AsyncRead + AsyncWrite + Unpin {
     ) -> Poll<io::Result<usize>> {
         Pin::new(self).poll_write(cx, bytes)
     }
-    /// Writes some of the last bytes that the connection will ever carry, and returns how many.
+    /// Writes some of the final bytes before the connection is closed, and returns how many.
     fn poll_write_last(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(self).poll_write(cx, bytes)
     }
-    /// Writes the trailers of a body that came in frames, as field lines.
+    /// Appends the trailers of a framed body to the vector, as header lines.
     fn take_trailers(&mut self, _: &mut Vec<u8>) {}
-    /// Ready once the other end of a framed stream waits for nothing more.
+    /// Ready once the peer of a framed stream has stopped waiting for data.
     fn poll_peer_closed(&mut self, _: &mut Context<'_>) -> Poll<()> {
         Poll::Pending
     }
@@ -76,11 +76,11 @@ pub(crate) trait BodyIo: AsyncRead + AsyncWrite + Unpin {
     fn plain_tcp(&self) -> Option<&TcpStream> {
         None
     }
-    /// Ready once the connection can tell that the other end has gone.
+    /// Ready once the connection is registered with the runtime, so that a disconnect of the peer can be detected.
     fn poll_registered(&mut self, _: &mut Context<'_>) -> Poll<()> {
         Poll::Ready(())
     }
-    /// A future that is ready once a client that no longer sends has gone. `None`: this cannot be watched.
+    /// Returns a future that completes when a half-closed client disconnects. `None`: that cannot be detected.
     fn watch_disconnect(&self) -> Option<Disconnected> {
         None
     }
@@ -125,7 +125,7 @@ impl BodyIo for Stream {
     }
 }
 
-/// How the end of a body is found.
+/// How the end of a body is determined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Framing {
     Length(u64),
@@ -134,46 +134,45 @@ pub(crate) enum Framing {
     UntilClose,
 }
 
-/// Why a body broke off.
+/// Why reading a body failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BodyError {
-    /// The sender went away in the middle of the body.
+    /// The sender closed or reset the connection in the middle of the body.
     Incomplete,
     /// The framing of the body is malformed.
     Framing,
     /// The body is larger than the app allows.
     TooLarge,
-    /// A filter has stopped the exchange.
+    /// A filter has aborted the request.
     Filter,
 }
 
-/// A body with its framing taken off.
+/// A stream of decoded body bytes, without framing.
 pub(crate) trait BodySource {
-    /// Ready once there are bytes, or there will be no more.
+    /// Ready once bytes are available or the body has ended.
     fn poll_bytes(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BodyError>>;
     fn bytes(&self) -> &[u8];
     fn consume(&mut self, n: usize);
     /// Whether the body ends with what [`BodySource::bytes`] returns.
     fn is_end(&self) -> bool;
-    /// Whether no bytes are there, and so many are still to come that moving them inside the kernel pays off; see
-    /// `splice`.
+    /// Whether no bytes are buffered, and enough remain that `splice` pays off.
     fn should_splice(&self) -> bool {
         false
     }
-    /// What the kernel needs to move the rest of a long body. `None`: it cannot.
+    /// What `splice` needs to transfer the rest of the body. `None`: the body cannot be spliced.
     fn splice_source(&mut self) -> Option<RemainingBody<'_>> {
         None
     }
-    /// The trailers as field lines. Complete once the body has ended.
+    /// The trailers as header lines. Complete once the body has ended.
     fn trailers(&self) -> &[u8];
 }
 
-/// How far a body has been read.
+/// The decoding state of an incoming body.
 #[derive(Default)]
 pub(crate) struct BodyDecoder {
     state: DecodeState,
     line_ends: LineEnds,
-    /// Where in the buffer the bytes without framing lie. What is still framed lies behind them.
+    /// The range of decoded bytes in the read buffer. Bytes that are not yet decoded follow it.
     decoded: Range<usize>,
     trailers: Vec<u8>,
     /// Names that are removed from the trailers; `None` for a response.
@@ -182,30 +181,30 @@ pub(crate) struct BodyDecoder {
     bytes: u64,
     /// Largest body, in bytes.
     bytes_max: u64,
-    /// Whether the sender of the body is still there.
+    /// Whether the sender of the body is still connected.
     pub(super) sender: DisconnectWatch,
 }
 
-/// The line ends that chunked framing may use.
+/// The line endings that chunked framing may use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum LineEnds {
     #[default]
     Crlf,
-    /// nginx and HAProxy accept a bare LF from a target, so there are targets that send it.
+    /// Also accepts a bare LF. nginx and HAProxy accept that from upstreams, so some upstreams send it.
     CrlfOrLf,
 }
 
-/// The part of a body that is read next.
+/// The part of a body that the decoder expects next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum DecodeState {
     #[default]
     Done,
-    /// This many bytes of a body of known length.
+    /// This many bytes remain of a body of known length.
     Length(u64),
     ChunkSize,
-    /// This many bytes of the current chunk.
+    /// This many bytes remain of the current chunk.
     Chunk(u64),
-    /// The line end behind a chunk.
+    /// The line ending after a chunk.
     ChunkEnd,
     Trailers,
     UntilClose,
@@ -218,7 +217,7 @@ impl Recycle for BodyDecoder {
 }
 
 impl BodyDecoder {
-    /// Begins a new body. `bytes_max`: the largest body, in bytes; 0 = no limit.
+    /// Starts decoding a new body. `bytes_max`: the size limit, in bytes; 0 = no limit.
     pub(crate) fn begin(&mut self, framing: Framing, bytes_max: u64) {
         let state = match framing {
             Framing::Length(0) => DecodeState::Done,
@@ -235,7 +234,7 @@ impl BodyDecoder {
         };
     }
 
-    /// Begins the body of a response, like [`BodyDecoder::begin`].
+    /// Like [`BodyDecoder::begin`], but for a response body, whose chunk lines may end with a bare LF.
     pub(crate) fn begin_response(&mut self, framing: Framing, bytes_max: u64) {
         self.begin(framing, bytes_max);
         self.line_ends = LineEnds::CrlfOrLf;
@@ -253,14 +252,15 @@ impl BodyDecoder {
         }
     }
 
-    /// Reads a body of known length on to the end of its frames, where trailers may follow. The frames check the length.
+    /// Reads a body of known length up to the end of its stream, since trailers may follow. The HTTP/2 or HTTP/3 layer
+    /// checks the length.
     pub(crate) fn read_until_end_stream(&mut self) {
         if let DecodeState::Length(_) = self.state {
             self.state = DecodeState::UntilClose;
         }
     }
 
-    /// Whether the whole body has been read, though maybe not used.
+    /// Whether the whole body has been read, though not necessarily consumed.
     pub(crate) fn is_done(&self) -> bool {
         self.state == DecodeState::Done
     }
@@ -270,7 +270,7 @@ impl BodyDecoder {
         self.bytes
     }
 
-    /// How many bytes of a body of known length are still to come; 0 for other bodies.
+    /// How many bytes remain of a body of known length; 0 for other bodies.
     pub(crate) fn remaining(&self) -> u64 {
         match self.state {
             DecodeState::Length(remaining) => remaining,
@@ -283,7 +283,7 @@ impl BodyDecoder {
         }
     }
 
-    /// Counts `n` bytes of the body that were moved without being read here.
+    /// Accounts for `n` body bytes that were spliced, bypassing the decoder.
     pub(crate) fn record_spliced(&mut self, n: u64) {
         if let DecodeState::Length(remaining) = self.state {
             self.state = if remaining == n { DecodeState::Done } else { DecodeState::Length(remaining - n) };
@@ -291,7 +291,7 @@ impl BodyDecoder {
         }
     }
 
-    /// Skips what has been read of the body. True if that was all of it.
+    /// Discards the buffered part of the body. Returns `true` if that was all of it.
     pub(crate) fn discard_buffered(&mut self, read_buf: &mut ReadBuffer) -> bool {
         while self.state != DecodeState::Done && !read_buf.is_empty() {
             let before = read_buf.start;
@@ -303,9 +303,9 @@ impl BodyDecoder {
         self.state == DecodeState::Done
     }
 
-    /// Takes the framing off what was read. The bytes of the body then lie in one piece.
+    /// Decodes the buffered bytes in place, so that the body data is contiguous afterwards.
     fn decode(&mut self, read_buf: &mut ReadBuffer) -> Result<(), BodyError> {
-        debug_assert!(self.decoded.is_empty(), "what was read before is still wanted");
+        debug_assert!(self.decoded.is_empty(), "previously decoded bytes have not been consumed");
         let ReadBuffer { buffer: Some(buffer), start } = read_buf else { return Ok(()) };
         let buffer: &mut [u8] = buffer;
         let end = buffer.len();
@@ -360,7 +360,7 @@ impl BodyDecoder {
         if self.bytes > self.bytes_max { Err(BodyError::TooLarge) } else { Ok(()) }
     }
 
-    /// Takes up to `max` bytes that belong to the body, and moves them behind those taken before. Returns how many.
+    /// Appends up to `max` bytes of body data to the decoded range, moving them if needed. Returns how many.
     fn take_data(&mut self, buffer: &mut [u8], start: &mut usize, end: usize, max: u64) -> u64 {
         let n = usize::try_from(max).map_or(end - *start, |max| max.min(end - *start));
         if self.decoded.is_empty() {
@@ -375,7 +375,7 @@ impl BodyDecoder {
     }
 }
 
-/// A body that arrives on a connection, with everything needed to read it.
+/// Reads a body from a connection, using the connection's read buffer and a decoder.
 pub(crate) struct BodyReader<'a, R> {
     pub(crate) io: &'a mut R,
     pub(crate) read_buf: &'a mut ReadBuffer,
@@ -386,7 +386,7 @@ pub(crate) struct BodyReader<'a, R> {
 }
 
 impl<R> BodyReader<'_, R> {
-    /// Gives the buffer back if nothing in it is still wanted.
+    /// Returns the read buffer to its pool if it holds no unconsumed bytes.
     pub(super) fn release(&mut self) {
         if self.decoder.decoded.is_empty() {
             self.read_buf.release_if_empty(self.buffers);
@@ -406,7 +406,7 @@ impl<R: BodyIo> BodySource for BodyReader<'_, R> {
                     return Poll::Ready(Ok(()));
                 }
                 if self.read_buf.is_full() {
-                    // A chunk or trailer line that does not end; its own limit is far below the size of the buffer.
+                    // An unterminated chunk or trailer line; the limit for such lines is far below the buffer size.
                     return Poll::Ready(Err(BodyError::Framing));
                 }
             }
@@ -464,15 +464,15 @@ impl<R: BodyIo> BodySource for BodyReader<'_, R> {
     }
 }
 
-/// Reads the line before a chunk (RFC 9112 §7.1). Returns the size of the chunk and the length of the line. Extensions
-/// are for this hop alone and are dropped.
+/// Parses a chunk-size line (RFC 9112 §7.1). Returns the chunk size and the length of the line. Chunk extensions are
+/// hop-by-hop and are dropped.
 fn parse_chunk_size(bytes: &[u8], line_ends: LineEnds) -> Result<Option<(u64, usize)>, BodyError> {
     let Some(end) = memchr(b'\n', &bytes[..bytes.len().min(CHUNK_LINE_MAX)]) else {
         return if bytes.len() < CHUNK_LINE_MAX { Ok(None) } else { Err(BodyError::Framing) };
     };
     let line = match &bytes[..end] {
         [line @ .., b'\r'] => line,
-        // After an extension, the sender may mean the LF as a part of that.
+        // After an extension, the sender may have meant the LF as part of the extension.
         line if line_ends == LineEnds::CrlfOrLf && !line.contains(&b';') => line,
         _ => return Err(BodyError::Framing),
     };
@@ -480,7 +480,7 @@ fn parse_chunk_size(bytes: &[u8], line_ends: LineEnds) -> Result<Option<(u64, us
     let (size, extensions) = line.split_at(digits);
     let is_extension = |rest: &[u8]| rest.is_empty() || rest[0] == b';';
     let is_text = |byte: &u8| *byte >= b' ' && *byte != 0x7f || *byte == b'\t';
-    // Sixteen digits are all that fit into 64 bits; a reader that counts with a sign has one bit less.
+    // At most sixteen digits fit into 64 bits, and a parser that uses a signed integer has one bit less.
     if size.is_empty()
         || size.len() > 16
         || size.len() == 16 && size[0] > b'7'
@@ -493,8 +493,8 @@ fn parse_chunk_size(bytes: &[u8], line_ends: LineEnds) -> Result<Option<(u64, us
     Ok(Some((size.iter().fold(0, |size, byte| size << 4 | digit(byte)), end + 1)))
 }
 
-/// Reads the trailer section, and writes the trailers that may be passed on to `out`. Returns the length of the section
-/// once all of it is there.
+/// Parses the trailer section, and writes the trailers that may be forwarded to `out`. Returns the length of the
+/// section once it is complete.
 fn parse_trailers(bytes: &[u8], line_ends: LineEnds, out: &mut Vec<u8>) -> Result<Option<usize>, BodyError> {
     if bytes.starts_with(b"\r\n") {
         return Ok(Some(2));
@@ -516,7 +516,7 @@ fn parse_trailers(bytes: &[u8], line_ends: LineEnds, out: &mut Vec<u8>) -> Resul
     }
 }
 
-/// Returns the length of a trailer section, once the empty line at its end is there.
+/// Returns the length of a trailer section, once its terminating empty line has arrived.
 fn trailers_length(bytes: &[u8], line_ends: LineEnds) -> Result<Option<usize>, BodyError> {
     let mut start = 0;
     for end in memchr_iter(b'\n', &bytes[..bytes.len().min(TRAILER_BYTES_MAX)]) {
@@ -532,46 +532,46 @@ fn trailers_length(bytes: &[u8], line_ends: LineEnds) -> Result<Option<usize>, B
     if bytes.len() < TRAILER_BYTES_MAX { Ok(None) } else { Err(BodyError::Framing) }
 }
 
-/// How a body is written.
+/// The framing of an outgoing body.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum BodyEncoding {
-    /// The body goes without framing: its length was announced, or the connection ends with it.
+    /// No framing: the body has a `Content-Length`, or is delimited by closing the connection.
     #[default]
     Plain,
     Chunked,
 }
 
-/// A message on its way out.
+/// The encoding state and write buffers of an outgoing request or response.
 #[derive(Default)]
 pub(crate) struct MessageWriter {
-    /// Bytes to be written first: a head, the size of a chunk, a small body.
+    /// Bytes to be written first: a head, a chunk-size line, or a small body.
     prefix: Vec<u8>,
     prefix_sent: usize,
-    /// How many bytes of the source are to be written behind `front`, from where they lie.
+    /// How many bytes to write after `prefix`, directly from the source's buffer.
     body_len: usize,
-    /// Bytes to be written behind those of the source.
+    /// Bytes to be written after those of the source.
     suffix: Vec<u8>,
     suffix_sent: usize,
     encoding: BodyEncoding,
-    /// Whether `front` holds only a head so far: the first bytes of the body then leave with it.
+    /// Whether `prefix` holds only a head so far. The first body bytes are then sent in the same write.
     is_head_only: bool,
-    /// Whether the latest move went to a stream of HTTP/2 or HTTP/3.
+    /// Whether the most recent write went to an HTTP/2 or HTTP/3 stream.
     is_framed: bool,
-    /// Whether the end of the message has been laid out or sent.
+    /// Whether the end of the message has been buffered or sent.
     is_complete: bool,
-    /// Whether the connection ends with this message.
+    /// Whether the connection is closed after this message.
     pub(super) is_last: bool,
-    /// Whether `splice` may move long stretches of the body.
+    /// Whether large parts of the body may be transferred with `splice`.
     may_splice: bool,
-    /// Whether to stop before such a stretch.
+    /// Whether to stop writing before a part of the body that `splice` should transfer.
     yields_to_splice: bool,
-    /// Holds bytes of the body that the kernel has taken from the source and the other side has not yet.
+    /// Holds spliced body bytes that have been read from the source but not yet written to the destination.
     pub(super) pipe: Option<Pipe>,
     /// Bytes of this message written so far.
     written: u64,
 }
 
-/// The side that ended a transfer.
+/// The side on which the transfer of a message failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TransferError {
     Source(BodyError),
@@ -594,7 +594,7 @@ impl MessageWriter {
         &self.prefix
     }
 
-    /// Forgets whatever was left of the last message.
+    /// Discards whatever is left of the previous message.
     pub(crate) fn reset(&mut self) {
         self.prefix.clear();
         self.suffix.clear();
@@ -603,8 +603,8 @@ impl MessageWriter {
         self.pipe = None;
     }
 
-    /// Begins a message and returns the buffer for its head. Messages without a body that are not yet written stay in
-    /// front of it.
+    /// Starts a message and returns the buffer for its head. Unsent messages without a body, such as interim responses,
+    /// stay queued before it.
     pub(crate) fn begin(&mut self, encoding: BodyEncoding) -> &mut Vec<u8> {
         self.encoding = encoding;
         self.is_head_only = true;
@@ -614,7 +614,7 @@ impl MessageWriter {
         &mut self.prefix
     }
 
-    /// The message as text, as far as it is laid out.
+    /// The part of the message that has been serialized so far, in HTTP/1 format.
     pub(crate) fn serialized(&self) -> &[u8] {
         &self.prefix
     }
@@ -624,12 +624,12 @@ impl MessageWriter {
         self.written
     }
 
-    /// Starts over with the same bytes. Only for a message without a body.
+    /// Rewinds the message so that the same bytes are written again. Only for a message without a body.
     pub(crate) fn rewind(&mut self) {
         self.prefix_sent = 0;
     }
 
-    /// Starts over with a message that went in frames. Its source must start over as well.
+    /// Rewinds a message that was sent in frames. Its body source must be rewound as well.
     pub(crate) fn rewind_frames(&mut self) {
         (self.prefix_sent, self.written, self.is_complete) = (0, 0, false);
     }
@@ -638,29 +638,29 @@ impl MessageWriter {
         self.is_complete
     }
 
-    /// Whether a pending move waits for the receiver to accept data, and not for `source` to provide it.
+    /// Whether a pending write waits for the receiver to accept data, rather than for `source` to provide it.
     pub(super) fn is_blocked(&self, source: &impl BodySource) -> bool {
-        // In frames, the head has been sent separately and stays in `front`.
+        // On a framed stream, the head has been sent separately and stays in `prefix`.
         let has_text = self.has_pending() && !self.is_framed;
         has_text || self.pipe.is_some() || !source.bytes().is_empty()
     }
 
-    /// Sets whether `splice` may move long stretches of the body.
+    /// Sets whether large parts of the body may be transferred with `splice`.
     pub(super) fn allow_splice(&mut self, may_splice: bool) {
         (self.may_splice, self.yields_to_splice) = (may_splice, may_splice);
     }
 
-    /// Sets whether [`MessageWriter::poll_write_message`] stops before a long stretch of the body, if `splice` may move it.
+    /// Sets whether [`MessageWriter::poll_write_message`] stops before a large part of the body, if splicing is allowed.
     pub(super) fn set_yield_to_splice(&mut self, yields_to_splice: bool) {
         self.yields_to_splice = self.may_splice && yields_to_splice;
     }
 
-    /// Counts `n` bytes that were written by `splice`.
+    /// Accounts for `n` bytes that were written by `splice`.
     pub(crate) fn record_spliced(&mut self, n: u64) {
         self.written += n;
     }
 
-    /// Writes as much as possible. Ready once everything is written, or a long stretch is left to `splice`.
+    /// Writes as much as possible. Ready once everything is written, or when `splice` should take over.
     pub(crate) fn poll_write_message<S: BodySource, W: BodyIo>(
         &mut self,
         cx: &mut Context<'_>,
@@ -698,7 +698,7 @@ impl MessageWriter {
         }
     }
 
-    /// Writes the body in frames; the head was sent on its own.
+    /// Writes the body to a framed stream; the head has been sent separately.
     fn poll_write_frames<S: BodySource, W: BodyIo>(
         &mut self,
         cx: &mut Context<'_>,
@@ -740,7 +740,7 @@ impl MessageWriter {
         Poll::Ready(Ok(()))
     }
 
-    /// Frees what an unusual message needed. `max`: how many bytes may stay allocated.
+    /// Frees memory that an unusually large message needed. `max`: how many bytes may stay allocated.
     pub(crate) fn shrink(&mut self, max: usize) {
         if self.prefix.capacity() > max {
             self.prefix = Vec::new();
@@ -752,7 +752,7 @@ impl MessageWriter {
         self.prefix_sent < self.prefix.len() || self.body_len > 0 || self.suffix_sent < self.suffix.len()
     }
 
-    /// Lays out the next piece of the message.
+    /// Encodes the next piece of the body and queues it for writing.
     fn stage_next<S: BodySource>(&mut self, source: &mut S) {
         if !std::mem::take(&mut self.is_head_only) {
             self.prefix.clear();
@@ -803,7 +803,7 @@ impl MessageWriter {
         }
     }
 
-    /// Notes that `n` bytes were written. Returns how many of them came from the source.
+    /// Advances past `n` written bytes. Returns how many of them came from the source.
     fn advance(&mut self, n: usize) -> usize {
         self.written += n as u64;
         let prefix = n.min(self.prefix.len() - self.prefix_sent);
@@ -815,7 +815,7 @@ impl MessageWriter {
     }
 }
 
-/// Writes the line before a chunk of `n` bytes.
+/// Writes the chunk-size line for a chunk of `n` bytes.
 fn write_chunk_size(n: usize, out: &mut Vec<u8>) {
     let digits = (usize::BITS - n.leading_zeros()).div_ceil(4).max(1);
     for digit in (0..digits).rev() {

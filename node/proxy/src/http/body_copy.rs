@@ -1,4 +1,4 @@
-//! The response on its way to the client, and what is left of the request on its way to the endpoint.
+//! Streams the response body to the client, and the rest of the request body to the endpoint.
 
 use std::{
     pin::Pin,
@@ -25,8 +25,8 @@ use crate::{
     worker::{Worker, clock::Expiry},
 };
 
-/// Both directions of a request that was answered. The heads of request and response are out, or lie in `up` and
-/// `down`.
+/// Copies both bodies once the response head has been received. The request and response heads are either sent already,
+/// or buffered in `request_writer` and `response_writer`.
 pub(super) struct BodyCopy<'a, C> {
     pub(super) io: &'a mut C,
     pub(super) read_buf: &'a mut ReadBuffer,
@@ -40,9 +40,9 @@ pub(super) struct BodyCopy<'a, C> {
     /// The body of the response.
     pub(super) download: &'a mut BodyDecoder,
     pub(super) response_writer: &'a mut MessageWriter,
-    /// `None`: the response goes out as it is.
+    /// The response compressor; `None` if the response is sent unchanged.
     pub(super) compressor: Option<Box<Compressor>>,
-    /// The filters that the bodies go through; `None`: there are none.
+    /// The filters that the bodies pass through, if any.
     pub(super) filter_chain: Option<&'a mut FilterChain>,
     pub(super) timeouts: &'a Timeouts,
     pub(super) state: CopyState,
@@ -52,9 +52,9 @@ pub(super) struct BodyCopy<'a, C> {
 pub(super) struct CopyState {
     /// Whether the endpoint ended the response before it was complete.
     pub(super) is_truncated: bool,
-    /// Whether the client had to be waited for.
+    /// Whether the copy had to wait for I/O at least once.
     pub(super) has_waited: bool,
-    /// Set once the response is complete and only the upload is left: whether that waits for the endpoint.
+    /// Set once the response is complete and only the upload remains: whether the upload is blocked on the endpoint.
     is_upload_blocked: Option<bool>,
 }
 
@@ -63,7 +63,7 @@ fn client_disconnected() -> CloseAction {
 }
 
 impl<C: Downstream> BodyCopy<'_, C> {
-    /// Ready when the response is complete, or with what becomes of the connection because it is not.
+    /// Ready with `None` when the response is complete, or with the way to close the connection if it cannot be completed.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<CloseAction>> {
         if self.state.is_upload_blocked.is_some() {
             return self.poll_rest_of_upload(cx);
@@ -105,7 +105,7 @@ impl<C: Downstream> BodyCopy<'_, C> {
             return Poll::Ready(None);
         }
         let flushed = match &mut self.upstream_response.conn.stream {
-            // The process must not exit while the shared connection still buffers the end of the upload.
+            // The process must not exit while the HTTP/2 connection still buffers the end of the upload.
             UpstreamIo::Http2(stream)
                 if self.upstream_response.upload == UploadState::Done && self.worker.is_stopping() =>
             {
@@ -154,7 +154,7 @@ impl<C: Downstream> BodyCopy<'_, C> {
         }
     }
 
-    /// Sends more of the request. Fails if the client has gone.
+    /// Sends more of the request body. Fails if reading it from the client fails.
     fn poll_request(&mut self, cx: &mut Context<'_>) -> Result<(), BodyError> {
         let Self {
             io,
@@ -187,13 +187,13 @@ impl<C: Downstream> BodyCopy<'_, C> {
         match moved {
             Poll::Ready(Ok(())) => upstream_response.upload = UploadState::Done,
             Poll::Ready(Err(TransferError::Destination)) => upstream_response.upload = UploadState::Aborted,
-            // The response may still say why the rest is not wanted. The endpoint is told what the client said: no more
-            // comes.
+            // The client half-closed, but the response may still explain why the rest is not needed. So the half-close
+            // is propagated to the endpoint.
             Poll::Ready(Err(TransferError::Source(BodyError::Incomplete)))
                 if upload.sender.is_half_closed() && (C::IS_FRAMED || !upstream_response.conn.is_http2()) =>
             {
                 upstream_response.upload = UploadState::Aborted;
-                // If the endpoint does not hear it, reading the response will tell.
+                // If the shutdown fails, reading the response reports the error.
                 let _shutdown: Poll<_> = Pin::new(&mut upstream_response.conn.stream).poll_shutdown(cx);
             }
             Poll::Ready(Err(TransferError::Source(error))) => return Err(error),
@@ -210,7 +210,7 @@ impl<C: Downstream> BodyCopy<'_, C> {
                 Err(TransferError::Source(_)) => self.state.is_truncated = true,
             }
         }
-        // Whatever there is of the response goes out first, even if it is only the head.
+        // The buffered part of the response is sent first, even if it is only the head.
         let sent = self.response_writer.poll_write_head(cx, self.io, &self.metrics.sent_client);
         sent.map(|sent| {
             Some(if sent.is_ok() { CloseAction::ResetAfterDelivery } else { client_disconnected() })

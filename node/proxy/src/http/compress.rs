@@ -1,7 +1,8 @@
 //! Compresses responses for clients that accept zstd (RFC 8878), Brotli (RFC 7932) or gzip (RFC 1952).
 //!
-//! Only whole responses of the configured types are compressed, and no response is ever unpacked. Whatever there is of
-//! a response goes out even while more is awaited, so a stream of events still arrives event by event.
+//! Only full (not partial) responses of the configured media types are compressed, and responses are never
+//! decompressed. The encoder is flushed whenever the source has no more data, so an event stream still arrives event by
+//! event.
 
 use std::task::{Context, Poll};
 
@@ -15,27 +16,27 @@ mod encoder;
 
 use encoder::Encoder;
 
-/// How many bytes of a body are compressed before the result must have gone out.
+/// How many body bytes are compressed at a time, before the output must be written.
 const STEP_BYTES: usize = 32 * 1024;
 
-/// How many bytes of a body are compressed before other connections get their turn. This takes some milliseconds.
+/// How many body bytes are compressed before the task yields to other connections. This takes a few milliseconds.
 const TIME_SLICE_BYTES: usize = 256 * 1024;
 
-/// Whether a response is compressed, and what its head says about that.
+/// Whether a response is compressed, and whether it needs `Vary: Accept-Encoding`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CodingChoice {
-    /// The response is not compressed, for any client.
+    /// The response is not compressed for any client.
     Identity,
-    /// The response goes out as it is, but another client would get it compressed.
+    /// The response is sent uncompressed, but another client would receive it compressed.
     VaryOnly,
     Compressed(ContentCoding),
 }
 
-/// The weight of a coding that is named without one, in thousandths.
+/// The weight of a content coding that is listed without a `q` parameter, in thousandths.
 const DEFAULT_QVALUE: u16 = 1000;
 
-/// Returns the coding that the client likes best (RFC 9110 §12.5.3), and of those that it likes alike the first one of
-/// `codings`.
+/// Returns the content coding with the highest weight in `Accept-Encoding` (RFC 9110 §12.5.3). Ties go to the first one
+/// in `codings`.
 pub(crate) fn negotiate(request: &Head, codings: &[ContentCoding]) -> Option<ContentCoding> {
     let (mut zstd, mut brotli, mut gzip, mut any) = (0, 0, None, 0);
     for coding in header_values(request, b"accept-encoding").flat_map(tokens) {
@@ -55,14 +56,14 @@ pub(crate) fn negotiate(request: &Head, codings: &[ContentCoding]) -> Option<Con
     let weight = |coding: ContentCoding| match coding {
         ContentCoding::Zstd => zstd,
         ContentCoding::Brotli => brotli,
-        // Whoever takes anything can read gzip, and may never have heard of the others.
+        // A client that sends `*` can decode gzip, but may not support the other codings.
         ContentCoding::Gzip => gzip.unwrap_or(any),
     };
     let best = codings.iter().rev().copied().max_by_key(|coding| weight(*coding))?;
     (weight(best) > 0).then_some(best)
 }
 
-/// Reads a weight such as `q=0.5`, in thousandths; `None`: the parameter is none.
+/// Parses a weight such as `q=0.5`, in thousandths; `None` if the parameter is not a weight.
 fn parse_qvalue(parameter: &[u8]) -> Option<u16> {
     let text = parameter.strip_prefix(b"q=").or_else(|| parameter.strip_prefix(b"Q="))?;
     let (integer, fraction) = text.split_first()?;
@@ -74,7 +75,7 @@ fn parse_qvalue(parameter: &[u8]) -> Option<u16> {
     Some(digits.fold(0, |sum, digit| sum * 10 + digit))
 }
 
-/// Decides whether a response is compressed. `body`: how its body is framed. `wanted`: the coding that the client
+/// Decides whether a response is compressed. `body`: the framing of its body. `accepted`: the coding that the client
 /// prefers.
 pub(crate) fn choose(
     config: &CompressionConfig,
@@ -87,9 +88,9 @@ pub(crate) fn choose(
         Framing::Length(bytes) => bytes > 0 && bytes >= config.bytes_min,
         Framing::Chunked | Framing::UntilClose => true,
     };
-    // A part of a file is not compressed, and without a body there is nothing to compress.
+    // Partial content is not compressed, and without a body there is nothing to compress.
     let has_full_body = !matches!(response.status(), 100..200 | 204 | 205 | 206);
-    // Digests and ranges would no longer fit the bytes (RFC 9530).
+    // Digests and ranges would no longer match the bytes (RFC 9530).
     let depends_on_bytes = response.iter().any(|header| {
         [&b"content-encoding"[..], b"content-range", b"content-digest", b"repr-digest", b"digest"]
             .iter()
@@ -99,7 +100,7 @@ pub(crate) fn choose(
         .flat_map(tokens)
         .any(|token| token.eq_ignore_ascii_case(b"no-transform"));
     if is_not_modified {
-        // RFC 9110 §15.4.5: it has the `Vary` of the whole response. Most do not say of which type that would be.
+        // RFC 9110 §15.4.5: a 304 carries the `Vary` of the full response. Most 304s omit its `Content-Type`.
         let may_be_compressible = !depends_on_bytes
             && may_transform
             && (!has_content_type(response) || has_compressible_type(config, response));
@@ -121,7 +122,7 @@ fn has_content_type(response: &Head) -> bool {
     header_values(response, b"content-type").next().is_some()
 }
 
-/// Whether the response's type, without its parameters, is one of the configured ones, such as `text/html` or `text/*`.
+/// Whether the response's media type, without parameters, matches a configured one, such as `text/html` or `text/*`.
 fn has_compressible_type(config: &CompressionConfig, response: &Head) -> bool {
     let Some(media_type) = header_values(response, b"content-type").next() else { return false };
     let media_type = media_type.split(|byte| *byte == b';').next().unwrap_or_default().trim_ascii();
@@ -133,7 +134,7 @@ fn has_compressible_type(config: &CompressionConfig, response: &Head) -> bool {
     })
 }
 
-/// Writes into the head of a response what was chosen.
+/// Updates the response headers for the chosen coding: `Vary`, `Content-Encoding`, `ETag` and others.
 pub(crate) fn update_headers(coding: CodingChoice, response: &mut Head) {
     let coding = match coding {
         CodingChoice::Identity => return,
@@ -166,19 +167,19 @@ fn header_values<'a>(head: &'a Head, name: &'static [u8]) -> impl Iterator<Item 
     head.iter().filter(move |header| header.name.eq_ignore_ascii_case(name)).map(|header| header.value)
 }
 
-/// The compression of one response.
+/// The compression state of one response.
 pub(crate) struct Compressor {
     encoder: Encoder,
     /// How many bytes of the encoder's output were written.
     sent: usize,
-    /// Whether the output holds everything that was put in.
+    /// Whether all input so far has been flushed to the output.
     is_flushed: bool,
     is_done: bool,
-    /// Why the body broke off. What was put in before still goes out first.
+    /// The error of the body source. It is returned only after the earlier input has been flushed and consumed.
     source_error: Option<BodyError>,
-    /// How many bytes were compressed in this turn.
+    /// How many bytes were compressed in the current time slice.
     slice_bytes: usize,
-    /// How many bytes a turn may have.
+    /// How many bytes may be compressed per time slice.
     slice_bytes_max: usize,
 }
 
@@ -195,8 +196,8 @@ impl Compressor {
         }
     }
 
-    /// Lets other connections of the worker go on now and then, because compressing takes more time than anything else
-    /// here.
+    /// Makes the compressor yield periodically to the worker's other connections, because compression is the most
+    /// CPU-intensive step of a request.
     pub(crate) fn with_time_slices(mut self) -> Compressor {
         self.slice_bytes_max = TIME_SLICE_BYTES;
         self

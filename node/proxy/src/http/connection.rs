@@ -1,4 +1,4 @@
-//! One client connection: reads the heads of its requests, and keeps its state between requests.
+//! A client connection: reads request heads, and holds the state that persists between requests.
 
 use std::{
     future::poll_fn,
@@ -39,10 +39,10 @@ use crate::{
     },
 };
 
-/// How long a client may take to send the head of a request, unless the app sets `request_header`. Counted from accept,
-/// or from the first byte of a later head.
+/// How long a client may take to send a request head, unless the app sets `request_header`. Measured from accept for
+/// the first request, and from the first byte for later ones.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Largest request line and fields together, in bytes, unless the app sets `max_header_bytes`.
+/// Largest request head (request line and headers), in bytes, unless the app sets `max_header_bytes`.
 const HEADER_BYTES_MAX: usize = 64 * 1024;
 
 /// The first line of the HTTP/2 preface. No request in HTTP/1.1 can begin like this (RFC 9113 §3.4).
@@ -50,38 +50,39 @@ const PREFACE_LINE: &[u8] = b"PRI * HTTP/2.0";
 
 /// The transport of a client: a TCP socket, a TLS session, or one stream of an HTTP/2 or HTTP/3 connection.
 pub(crate) trait Downstream: BodyIo {
-    /// Whether heads are handed over with [`Downstream::send_head`] instead of being written as text. The same as
-    /// [`BodyIo::is_framed`], for the whole type.
+    /// Whether response heads are sent with [`Downstream::send_head`] instead of being serialized as HTTP/1. The
+    /// type-level equivalent of [`BodyIo::is_framed`].
     const IS_FRAMED: bool = false;
-    /// Name of the protocol in logs. `None`: each request says whether it is HTTP/1.0 or HTTP/1.1.
+    /// The protocol name in logs. `None`: HTTP/1.0 or HTTP/1.1, depending on the request.
     const VERSION: Option<&'static str> = None;
-    /// Sends the head of a response. `is_whole`: the response has no body.
+    /// Sends a response head. The second argument is `true` if the response has no body.
     fn send_head(&mut self, _: &Head, _: bool) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
-    /// Tells the client to send the body of its request (`100 Continue`).
+    /// Sends `100 Continue`, so that the client sends the request body.
     fn send_continue(&mut self) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
-    /// Sends a whole response that was written as text.
+    /// Sends a complete response that is already serialized as HTTP/1.
     fn send_raw_response(&mut self, _: &[u8]) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
-    /// Decides where the large future lives that ends with the head of a response: by default inside the task.
+    /// Decides whether to box the large future that runs up to the response head. By default it is stored inline in the
+    /// task.
     fn maybe_box<F: Future>(future: F) -> impl Future<Output = F::Output> {
         future
     }
-    /// Makes sure that the connection ends with a reset, so that a cut response cannot be taken for a complete one.
+    /// Makes the connection close with a reset, so that a truncated response cannot be mistaken for a complete one.
     fn reset(&mut self);
-    /// Waits until the client has received everything that was sent, so that a reset no longer destroys any of it.
+    /// Waits until the client has received everything that was sent, so that a reset cannot discard any of it.
     fn wait_delivered(&mut self, worker: &Worker, timer: &Timer) -> impl Future<Output = ()>;
-    /// Returns the number of bytes that wait in a socket of its own for the client's acknowledgement.
+    /// Returns how many sent bytes the client has not acknowledged yet; 0 if this transport has no socket of its own.
     fn unacked_bytes(&self) -> u32 {
         0
     }
-    /// The bare byte stream, for another protocol. `None` where no other protocol can follow.
+    /// Returns the underlying byte stream for a protocol switch; `None` if this transport cannot switch protocols.
     fn into_stream(self) -> Option<Stream>;
-    /// The socket of a connection without TLS, which the runtime does not watch any more.
+    /// Returns the socket of a plaintext connection, deregistered from the runtime.
     fn into_std(self) -> io::Result<std::net::TcpStream>
     where
         Self: Sized,
@@ -91,8 +92,7 @@ pub(crate) trait Downstream: BodyIo {
             Some(Stream::Tls(_)) | None => Err(io::ErrorKind::Unsupported.into()),
         }
     }
-    /// Whether the end of the connection needs a message of its own. TLS has one, and may also hold back bytes until
-    /// then.
+    /// Whether closing requires a shutdown message. TLS sends close_notify, and may also buffer bytes until then.
     fn needs_shutdown(&self) -> bool {
         false
     }
@@ -144,40 +144,40 @@ impl Downstream for Stream {
     }
 }
 
-/// How a connection is to be closed, or what becomes of it instead.
+/// How a connection is to be closed, or what it turns into instead.
 pub(crate) enum CloseAction {
-    /// Close so that the last answer can arrive.
+    /// Lingering close, so that the last response is delivered.
     Linger,
-    /// Close now: the client has said that it sends no more, so no reset can destroy the last answer.
+    /// Close immediately: the client will send nothing more, so no reset can discard the last response.
     Immediate,
-    /// Send this answer, then close as with [`CloseAction::Linger`].
+    /// Send this response, then close as with [`CloseAction::Linger`].
     Respond(Bytes),
-    /// The connection was idle for too long. Close at once, unless the last response is still on its way.
+    /// The idle timeout has expired. Close immediately, unless the last response is still in transit.
     Idle,
-    /// Do not close: the connection is idle and goes on without a task, see `parking`.
+    /// Do not close: the connection is idle and stays open without a task, see `parking`.
     Park,
-    /// Reset the connection at once.
+    /// Reset the connection immediately.
     Reset(CloseReason),
-    /// Reset the connection once everything sent so far has arrived: a response broke off and must not look complete.
+    /// Reset the connection once everything sent so far is delivered: a truncated response must not look complete.
     ResetAfterDelivery,
     /// Do not close: the connection becomes a tunnel.
     Tunnel(Box<Tunnel>),
-    /// Do not close: the client speaks HTTP/2, and has sent nothing else before.
+    /// Do not close: the client's first bytes were the HTTP/2 preface.
     Http2,
 }
 
-/// A connection that switched protocols (101, or a 2xx to CONNECT): from now on only bytes are carried.
+/// A connection that has switched protocols (101, or a 2xx to CONNECT), and from now on only relays bytes.
 pub(crate) struct Tunnel {
     pub(crate) upstream: UpstreamIo,
-    /// Bytes that the endpoint sent right behind the head of its response.
+    /// Bytes that the endpoint sent immediately after its response head.
     pub(crate) buffered_upstream: Bytes,
-    /// How long the tunnel may stay without a byte before it is closed.
+    /// How long the tunnel may be idle before it is closed.
     pub(crate) idle_timeout: Duration,
     pub(crate) generation_guard: GenerationGuard,
     pub(crate) in_flight: InFlight,
-    /// Counts the connection as open. `None`: requests share it, and it is counted once.
+    /// Counts the upstream connection as open. `None` for a multiplexed connection, which is counted only once.
     pub(crate) active: Option<UpstreamGuard>,
-    /// The record of the request for the log, which ends with the tunnel.
+    /// The request's access log record, which is completed when the tunnel closes.
     pub(crate) log_record: Option<Box<RecordBuilder>>,
 }
 
@@ -188,32 +188,31 @@ pub(crate) struct Connection<C> {
     pub(crate) worker: Rc<Worker>,
     pub(crate) listener: ListenerRef,
     pub(crate) deadline: Deadline,
-    /// The client's address, and whether it speaks TLS. Read anew for each request if a trusted proxy is in front.
+    /// The client's address and whether it uses TLS. Determined again for each request behind a trusted proxy.
     pub(crate) client_info: ClientInfo,
-    /// Counters of the app that took the latest request.
+    /// Metrics of the app that served the most recent request.
     pub(crate) metrics: Rc<AppMetrics>,
     /// Upstream connections on which this client has logged in with NTLM or Negotiate.
     pub(crate) private_conns: PrivateConnections,
     /// How long the connection may stay idle between two requests; zero = no limit.
     idle_timeout: Duration,
-    /// How long the head of a request may take.
+    /// How long the client may take to send a request head.
     header_timeout: Duration,
-    /// Largest head of a request, in bytes.
+    /// Largest request head, in bytes.
     header_bytes_max: usize,
     /// Longest request line, in bytes.
     line_bytes_max: u16,
-    /// Most header fields of a request.
+    /// Maximum number of headers per request.
     headers_max: u8,
-    /// Most requests on this connection; 0 = no limit.
+    /// Maximum number of requests on this connection; 0 = no limit.
     pub(super) requests_max: u32,
-    /// How many bytes of an unfinished head were searched for its end already.
+    /// How many bytes of an incomplete request head have already been scanned for its end.
     scanned: usize,
     /// Requests read so far.
     pub(super) requests: u32,
-    /// Whether the node is stopping and the time this connection may be idle was shortened for that.
+    /// Whether the idle timeout of this connection has been shortened because the node is shutting down.
     is_draining: bool,
-    /// A random place in the order in which connections are asked to close when the node stops, so that they do not all
-    /// go at once.
+    /// A random position in the order in which connections are drained at shutdown, so that they do not all close at once.
     pub(super) drain_order: u16,
 }
 
@@ -233,7 +232,7 @@ impl<C: Downstream> Connection<C> {
             worker_config,
             client_info,
         );
-        // A client that connects ahead of time and then says nothing is closed without an answer.
+        // A client that preconnects and then sends nothing is disconnected without a response.
         connection.deadline.set_hard_deadline(connection.worker.clock.after(connection.header_timeout));
         connection.deadline.start(
             &connection.worker.clock,
@@ -278,7 +277,7 @@ impl<C: Downstream> Connection<C> {
         connection
     }
 
-    /// Answers requests until there are no more. `first`: a request that was read already.
+    /// Serves requests until the connection is to be closed or handed off. `first`: a request that was already read.
     pub(crate) async fn run(&mut self, mut first: Option<Box<RequestBuffers>>) -> CloseAction {
         loop {
             let mut bufs = match first.take() {
@@ -288,8 +287,8 @@ impl<C: Downstream> Connection<C> {
                     Err(close) => return close,
                 },
             };
-            // On the heap, so that an idle connection does not carry it: allocating again what was freed a moment ago
-            // costs next to nothing, but 900 bytes for each of 50,000 connections do.
+            // Boxed, so that an idle connection does not store this future. Reallocating memory that was just freed is
+            // nearly free, but 900 bytes for each of 50,000 connections add up.
             let keep_alive = Box::pin(serve_request(self, &mut bufs)).await;
             self.worker.request_buffers.put(bufs);
             match keep_alive {
@@ -313,7 +312,7 @@ impl<C: Downstream> Connection<C> {
         }
     }
 
-    /// Chooses the app and the generation for a request. `Err`: no app takes it, and this is how to close.
+    /// Selects the app and the generation for a request. `Err`: no app serves it; the value says how to close.
     pub(crate) fn select_app(&mut self, request: &Head) -> Result<Rc<WorkerConfig>, CloseAction> {
         if let Some(challenge_response) = self.worker.shared.acme_challenges.http_response(request) {
             return Err(CloseAction::Respond(challenge_response));
@@ -333,19 +332,19 @@ impl<C: Downstream> Connection<C> {
             .is_some_and(|client| !client.is_admitted(&self.listener.binding.shared, &worker_config.shared))
         {
             worker_config.local.metrics.rejected_access.inc();
-            // RFC 9110 §15.5.20: a connection that is made for this host may be admitted.
+            // RFC 9110 §15.5.20: a new connection made for this host may be admitted.
             return Err(CloseAction::Respond(Bytes::from_static(MISDIRECTED)));
         }
         self.apply_config(&worker_config);
         Ok(worker_config)
     }
 
-    /// Chooses the app by the request's host, on a port that several apps share.
+    /// Selects the app by the request's host, on a port that several apps share.
     #[cold]
     fn select_app_by_host(&mut self, request: &Head) -> Result<Rc<WorkerConfig>, CloseAction> {
         let Some(binding) = self.listener.port.for_host(Some(headers::host_of(request))) else {
             self.worker.limit_metrics.unclaimed_host.inc();
-            // RFC 9110 §15.5.20: with TLS, another connection that asks for another name may reach that host.
+            // RFC 9110 §15.5.20: with TLS, another connection with a different server name may reach that host.
             let response = if self.client_info.is_secure { MISDIRECTED } else { NOT_FOUND };
             return Err(CloseAction::Respond(Bytes::from_static(response)));
         };
@@ -370,15 +369,15 @@ impl<C: Downstream> Connection<C> {
         self.worker.should_drain(self.drain_order) || is_closing()
     }
 
-    /// Counts a request. True if it is the last one that this connection may carry. The limit of HTTP/2 and HTTP/3 is
-    /// enforced by their sessions.
+    /// Counts a request. Returns `true` if it is the last one allowed on this connection. HTTP/2 and HTTP/3 connections
+    /// enforce that limit themselves.
     pub(crate) fn count_request(&mut self) -> bool {
         self.requests += 1;
         self.metrics.started.inc();
         !C::IS_FRAMED && self.requests_max != 0 && self.requests >= self.requests_max
     }
 
-    /// Takes over the timeouts, limits and counters of the chosen generation.
+    /// Applies the timeouts, limits and metrics of the selected generation.
     fn apply_config(&mut self, worker_config: &WorkerConfig) {
         let config = &worker_config.local.generation.config;
         let header = config.timeouts.request_header;
@@ -412,8 +411,8 @@ impl<C: Downstream> Connection<C> {
             && (self.idle_timeout.is_zero() || self.idle_timeout > parking::PARK_AFTER)
     }
 
-    /// Restores the state of a connection that was parked. `idle_until`: when it has been idle for too long, in
-    /// milliseconds of the worker's clock.
+    /// Restores the state of a parked connection. `idle_until`: when its idle timeout expires, in milliseconds of the
+    /// worker's clock.
     pub(super) fn resume(&mut self, requests: u32, drain_order: u16, idle_until: u64) {
         (self.requests, self.drain_order) = (requests, drain_order);
         self.deadline.set_hard_deadline(idle_until);
@@ -421,12 +420,12 @@ impl<C: Downstream> Connection<C> {
     }
 
     fn enter_head(&mut self) {
-        // Bound and window are the same, so a head that trickles in does not get more time for each byte.
+        // The hard deadline equals the timeout, so a head that trickles in does not get more time with each byte.
         self.deadline.set_hard_deadline(self.worker.clock.after(self.header_timeout));
         self.deadline.start(&self.worker.clock, TimeoutKind::Head, self.header_timeout);
     }
 
-    /// Reads until the head of a request is whole.
+    /// Reads until a request head is complete.
     pub(super) fn poll_request(
         &mut self,
         cx: &mut Context<'_>,
@@ -452,7 +451,7 @@ impl<C: Downstream> Connection<C> {
             let Connection { io, read_buf, worker, .. } = self;
             match read_buf.poll_fill(cx, &worker.buffers, io) {
                 Poll::Ready(Ok(n)) if n > 0 => self.metrics.received_client.add(n as u64),
-                // Between two requests a client may end its side of the connection and still read the last answer.
+                // Between requests, a client may half-close the connection and still read the last response.
                 Poll::Ready(ended)
                     if self.read_buf.is_empty()
                         && DisconnectWatch::from_last_read(&ended).is_half_closed() =>
@@ -468,7 +467,7 @@ impl<C: Downstream> Connection<C> {
         self.deadline.poll_expired(&self.worker.clock, cx).map(|expired| Err(self.on_timeout(expired)))
     }
 
-    /// Takes a request head off the front of the bytes read so far. `None`: the head is not complete yet.
+    /// Parses and consumes a request head from the read buffer. `None`: the head is not complete yet.
     fn parse_head(&mut self) -> Result<Option<Box<RequestBuffers>>, MalformedHead> {
         let max = self.header_bytes_max;
         let bytes = self.read_buf.bytes();
@@ -493,7 +492,7 @@ impl<C: Downstream> Connection<C> {
         Ok(None)
     }
 
-    /// Decides what a passed deadline means, from what the connection waits for.
+    /// Decides how to close after the deadline has expired, depending on which timeout was running.
     fn on_timeout(&self, expired: Expiry) -> CloseAction {
         match (expired, self.deadline.kind()) {
             (Expiry::Aborted, _) => CloseAction::Reset(CloseReason::Cut),
@@ -512,19 +511,19 @@ impl<C: Downstream> Connection<C> {
         }
     }
 
-    /// Counts a request whose head came too slowly, and returns how to close.
+    /// Counts and logs a request header timeout, and returns how to close.
     pub(super) fn on_header_timeout(&self) -> CloseAction {
         self.worker.limit_metrics.header_timeout.inc();
         self.log_unparsed(408, Reason::ClientTimeout);
         CloseAction::Respond(Bytes::from_static(TIMED_OUT))
     }
 
-    /// Returns when the head of a request that begins now must be complete, in milliseconds of the worker's clock.
+    /// Returns the deadline for a request head that starts now, in milliseconds of the worker's clock.
     pub(super) fn header_deadline(&self) -> u64 {
         self.worker.clock.after(self.header_timeout)
     }
 
-    /// Answers a malformed request, or switches to HTTP/2 if it is the HTTP/2 preface.
+    /// Rejects a malformed request, or switches to HTTP/2 if it is the HTTP/2 preface.
     fn reject_malformed(&self, malformed: MalformedHead) -> CloseAction {
         if self.requests == 0 && self.read_buf.bytes().starts_with(PREFACE_LINE) {
             return CloseAction::Http2;
@@ -539,7 +538,7 @@ impl<C: Downstream> Connection<C> {
         CloseAction::Respond(Bytes::from_static(response))
     }
 
-    /// Records a request whose head was not read to its end.
+    /// Writes an access log record for a request whose head could not be parsed or did not arrive in time.
     fn log_unparsed(&self, status: u16, reason: Reason) {
         let worker_config = self.listener.binding.choose(&self.worker, self.client_info.split_key());
         let port = self.listener.port.listener.port;
@@ -553,7 +552,7 @@ impl<C: Downstream> Connection<C> {
         );
     }
 
-    /// Takes over the head of a request that came as a list of fields, from HTTP/2 or HTTP/3.
+    /// Fills `request` from the decoded header block of an HTTP/2 or HTTP/3 request, and checks the size limits.
     pub(crate) fn head_from_parts(
         &self,
         request_parts: &http::request::Parts,
@@ -564,7 +563,7 @@ impl<C: Downstream> Connection<C> {
         self.accept_decoded_head(request)
     }
 
-    /// Takes over the head of a request that was read elsewhere.
+    /// Checks the size limits of a request head that was decoded elsewhere, and counts its bytes as received.
     pub(crate) fn accept_decoded_head(&self, request: &Head) -> Result<(), MalformedHead> {
         if request.len() > self.header_bytes_max {
             return Err(MalformedHead::HeadTooLarge);
@@ -576,7 +575,7 @@ impl<C: Downstream> Connection<C> {
 }
 
 impl MalformedHead {
-    /// The answer to send for a malformed head. Counts it under the limit that it broke.
+    /// Returns the error response for a malformed request head, and increments the counter of the violated limit.
     pub(crate) fn error_response(self, limits: &LimitMetrics) -> &'static [u8] {
         let (limit, response) = match self {
             MalformedHead::RequestLineTooLong => (&limits.request_line, URI_TOO_LONG),
@@ -592,7 +591,7 @@ impl MalformedHead {
     }
 }
 
-/// The status of a response as text.
+/// Parses the status code of a serialized HTTP/1.1 response.
 fn parse_status(response: &[u8]) -> u16 {
     let digits = response.iter().skip(b"HTTP/1.1 ".len()).take(3);
     digits.fold(0, |status, digit| status * 10 + u16::from(digit - b'0'))
@@ -607,7 +606,7 @@ const MISDIRECTED: &[u8] =
     Connection: close\r\n\r\nno such host\n";
 const TIMED_OUT: &[u8] =
     b"HTTP/1.1 408 Request Timeout\r\nContent-Type: text/plain\r\nContent-Length: 27\r\n\
-    Connection: close\r\n\r\nrequest head came too slow\n";
+    Connection: close\r\n\r\nrequest head took too long\n";
 const URI_TOO_LONG: &[u8] =
     b"HTTP/1.1 414 URI Too Long\r\nContent-Type: text/plain\r\nContent-Length: 22\r\n\
     Connection: close\r\n\r\nrequest line too long\n";

@@ -6,12 +6,12 @@ use super::head::{Head, KnownHeader};
 /// Prefixes of the scheme names. `Nego` covers `Negotiate` and `Nego2`; WinRM also uses `Kerberos` and `CredSSP`.
 const SCHEMES: [&[u8]; 4] = [b"NTLM", b"Nego", b"Kerberos", b"CredSSP"];
 
-/// The part of a login that a request carries.
+/// The step of a connection-based authentication handshake that a request carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Credentials {
-    /// The first message, which may go over any connection.
+    /// The first message, which may be sent on any connection.
     Initial,
-    /// Any other message. It has to go over the connection that its challenge came from.
+    /// Any later message. It must be sent on the connection that its challenge came from.
     Continuation,
 }
 
@@ -32,7 +32,8 @@ pub(super) fn credentials(request: &Head) -> Option<Credentials> {
     Some(if is_initial { Credentials::Initial } else { Credentials::Continuation })
 }
 
-/// Whether a response is a challenge in the middle of a login, to which the client replies on the same connection.
+/// Whether a response is a challenge within an authentication handshake, to which the client replies on the same
+/// connection.
 pub(super) fn is_challenge(response: &Head) -> bool {
     let name: &[u8] = match response.status() {
         401 => b"www-authenticate",
@@ -51,7 +52,7 @@ pub(crate) fn is_connection_based(value: &[u8]) -> bool {
     SCHEMES.iter().any(starts_with)
 }
 
-/// What follows a connection-based scheme; `None` for other schemes.
+/// The token that follows a connection-based scheme; `None` for other schemes.
 fn token(value: &[u8]) -> Option<&[u8]> {
     let value = value.trim_ascii_start();
     is_connection_based(value).then(|| {

@@ -1,4 +1,4 @@
-//! The `Date` of responses that come without one. The text is written once a second.
+//! The `Date` header for responses that lack one. The value is formatted once per second and cached.
 
 use std::{
     cell::{Cell, RefCell},
@@ -8,10 +8,10 @@ use std::{
 /// The length of a date such as `Sun, 06 Nov 1994 08:49:37 GMT`.
 const DATE_LEN: usize = 29;
 
-/// The current date as text.
+/// The current time, formatted as an HTTP date.
 pub(crate) struct CachedDate {
     text: RefCell<[u8; DATE_LEN]>,
-    /// The second of the worker's clock in which `text` was written.
+    /// The second of the worker's clock in which `text` was formatted.
     second: Cell<u64>,
 }
 
@@ -22,10 +22,10 @@ impl Default for CachedDate {
 }
 
 impl CachedDate {
-    /// The date at `now`, in milliseconds of the worker's clock.
+    /// Returns the current HTTP date. `now`: the worker's clock, in milliseconds.
     pub(crate) fn at(&self, now: u64) -> [u8; DATE_LEN] {
         if self.second.replace(now / 1000) != now / 1000 {
-            #[allow(clippy::disallowed_methods, reason = "the time of day is what is asked for")]
+            #[allow(clippy::disallowed_methods, reason = "the Date header needs wall-clock time")]
             let time = SystemTime::now();
             let text = httpdate::fmt_http_date(time);
             self.text.borrow_mut().copy_from_slice(text.as_bytes());

@@ -1,4 +1,4 @@
-//! The deadline of a connection: what it waits for, and until when.
+//! The deadline of a connection: which timeout is running, and when it expires.
 
 use std::{
     task::{Context, Poll},
@@ -7,16 +7,16 @@ use std::{
 
 use crate::worker::clock::{Clock, Expiry, NEVER, Timer, millis};
 
-/// The event that a connection waits for. It decides what happens when the deadline passes.
+/// The event that a connection is waiting for. It determines what happens when the deadline expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TimeoutKind {
-    /// Waiting for the next request; no byte of it has come.
+    /// Waiting for the first byte of the next request.
     NextRequest,
-    /// Waiting for the rest of a request's head.
+    /// Waiting for the rest of a request head.
     Head,
-    /// Waiting for the endpoint. If the deadline passes, the client is answered with 504.
+    /// Waiting for the upstream. If the deadline expires, the client receives a 504.
     Upstream,
-    /// Waiting for bytes of a body, either way. The head of the response is already sent.
+    /// Waiting for body data in either direction, after the response head has been sent.
     Body,
 }
 
@@ -24,10 +24,9 @@ pub(crate) enum TimeoutKind {
 pub(crate) struct Deadline {
     pub(crate) timer: Timer,
     kind: TimeoutKind,
-    /// How long the wait may go without a byte, in milliseconds. Each byte moves the deadline, but never beyond
-    /// `latest`.
+    /// The inactivity timeout, in milliseconds. Any progress extends the deadline, but never beyond `hard_deadline`.
     timeout_ms: u64,
-    /// When every wait ends, in milliseconds of the worker's clock.
+    /// The upper bound for all timeouts, in milliseconds of the worker's clock.
     hard_deadline: u64,
 }
 
@@ -49,25 +48,25 @@ impl Deadline {
         self.hard_deadline
     }
 
-    /// Sets the moment that no wait may outlast, in milliseconds of the worker's clock.
+    /// Sets the upper bound for all timeouts, in milliseconds of the worker's clock.
     pub(crate) fn set_hard_deadline(&mut self, hard_deadline: u64) {
         self.hard_deadline = hard_deadline;
     }
 
-    /// Begins a wait that may go without a byte for at most `window`; zero = no limit.
+    /// Starts a timeout that expires after `timeout` without progress; zero = no limit.
     pub(crate) fn start(&mut self, clock: &Clock, kind: TimeoutKind, timeout: Duration) {
         self.kind = kind;
         self.timeout_ms = if timeout.is_zero() { NEVER } else { millis(timeout) };
         self.extend(clock);
     }
 
-    /// Moves the deadline after a byte has moved.
+    /// Extends the deadline after data was transferred.
     pub(crate) fn extend(&self, clock: &Clock) {
         let deadline = clock.now().saturating_add(self.timeout_ms);
         clock.set(&self.timer, deadline.min(self.hard_deadline));
     }
 
-    /// Resets the deadline so that another request can use it. False if it was cut: then it must not be used again.
+    /// Resets the deadline for another request. Returns `false` if its timer was aborted; it must not be reused then.
     pub(crate) fn clear(&mut self) -> bool {
         let Deadline { timer, kind, timeout_ms, hard_deadline } = self;
         (*kind, *timeout_ms, *hard_deadline) = (TimeoutKind::NextRequest, NEVER, NEVER);

@@ -1,7 +1,7 @@
-//! Compares our reader with that of hyper: a message that both accept must be the same message to both.
+//! Differential test of our HTTP/1 parser against hyper's: a message that both accept must parse identically.
 //!
-//! Both get random messages, valid and nearly valid ones. A message that ours refuses proves nothing, because it is the
-//! stricter one. The exceptions, where hyper refuses what ours accepts, are in [`is_known_difference`].
+//! Both get random messages, valid and nearly valid. A message that our parser rejects proves nothing, because it is
+//! the stricter one. The exceptions, where hyper rejects what ours accepts, are in [`is_known_difference`].
 
 use std::{cell::RefCell, convert::Infallible, rc::Rc};
 
@@ -21,12 +21,12 @@ struct Message {
     method: String,
     /// The path and query.
     path: String,
-    /// Names in lower case, and values.
+    /// The headers, with names in lower case.
     headers: Vec<(String, Vec<u8>)>,
     body: Vec<u8>,
 }
 
-/// The message as our reader sees it. `piece`: the body arrives in pieces of this many bytes.
+/// Parses the message with our parser. `piece`: the body arrives in pieces of this many bytes.
 fn parse_with_proxy(bytes: &[u8], piece: usize) -> Option<Message> {
     let mut head = Head::default();
     let used = head.parse_request(bytes, 64 * 1024).ok()??;
@@ -41,10 +41,10 @@ fn parse_with_proxy(bytes: &[u8], piece: usize) -> Option<Message> {
     Some(Message { method: method.as_str().to_owned(), path, headers, body })
 }
 
-/// The message as hyper sees it.
+/// Parses the message with hyper.
 async fn parse_with_hyper(bytes: &[u8]) -> Option<Message> {
     let (mut client, server) = tokio::io::duplex(64 * 1024);
-    client.write_all(bytes).await.expect("all of it fits");
+    client.write_all(bytes).await.expect("the message fits into the pipe");
     let read = Rc::new(RefCell::new(None));
     let first = Rc::clone(&read);
     let service = hyper::service::service_fn(move |request: Request<HyperBody>| {
@@ -69,7 +69,7 @@ async fn parse_with_hyper(bytes: &[u8]) -> Option<Message> {
             Ok::<_, Infallible>(Response::new(Empty::<bytes::Bytes>::new()))
         }
     });
-    client.shutdown().await.expect("it is there");
+    client.shutdown().await.expect("the pipe is still open");
     let mut http = hyper::server::conn::http1::Builder::new();
     http.half_close(true).keep_alive(false);
     // How the connection ends does not matter for its first message.
@@ -78,16 +78,16 @@ async fn parse_with_hyper(bytes: &[u8]) -> Option<Message> {
     read.take()
 }
 
-/// Whether this is a message that ours accepts on purpose and hyper does not.
+/// Whether this is a message that our parser deliberately accepts and hyper rejects.
 fn is_known_difference(bytes: &[u8], message: &Message) -> bool {
     let target = bytes.split(|byte| *byte == b' ').nth(1).unwrap_or_default();
-    // Some clients send these characters in targets, though no address has them, and origins read them.
+    // Some clients send these characters in request targets, although URIs do not allow them, and origins accept them.
     target.iter().any(|byte| b"\\^[]|{}\"".contains(byte) || !byte.is_ascii())
-        // A host may be a name to our reader but not to the `http` crate. Nobody in between compares it.
+        // Our parser may accept a host that the `http` crate rejects. No intermediary compares it.
         || message.headers.iter().any(|(name, _)| name == "host") && bytes.starts_with(b"OPTIONS *")
 }
 
-/// Mostly one of the `usual` strings, and now and then an `odd` one.
+/// A strategy that mostly picks one of the `usual` strings, and occasionally an `odd` one.
 fn mostly(usual: &'static [&'static str], odd: &'static [&'static str]) -> impl Strategy<Value = String> {
     prop_oneof![8 => select(usual), 1 => select(odd)].prop_map(str::to_owned)
 }
@@ -195,12 +195,12 @@ fn check(runtime: &tokio::runtime::Runtime, bytes: &[u8]) -> bool {
     }
     match runtime.block_on(parse_with_hyper(bytes)) {
         Some(other) => assert_eq!(sorted(mine), sorted(other), "{escaped}"),
-        None => assert!(is_known_difference(bytes, &mine), "hyper refuses {escaped}"),
+        None => assert!(is_known_difference(bytes, &mine), "hyper rejects {escaped}"),
     }
     true
 }
 
-/// Fields of one name keep their order; those of different names need not (RFC 9110 §5.3).
+/// Sorts the headers by name. Only the order of headers with the same name is significant (RFC 9110 §5.3).
 fn sorted(mut message: Message) -> Message {
     message.headers.sort_by(|a, b| a.0.cmp(&b.0));
     message
@@ -220,8 +220,8 @@ fn hyper_parses_every_accepted_message_identically() {
         Ok(())
     });
     assert!(result.is_ok(), "SEED={seed}: {}", result.unwrap_err());
-    // If nearly all messages were refused, the test would prove nothing.
-    assert!(accepted.take() > count / 20, "most messages are refused");
+    // If nearly all messages were rejected, the test would prove nothing.
+    assert!(accepted.take() > count / 20, "too few messages were accepted");
 }
 
 #[test]
@@ -233,7 +233,7 @@ fn known_differences_from_hyper_are_unchanged() {
     };
     let post = |headers: &str, body: &str| format!("POST / HTTP/1.1\r\nHost: a\r\n{headers}\r\n{body}");
     for (what, message, want) in [
-        ("nothing", post("Content-Length: 1\r\n", "x"), (true, true)),
+        ("a valid request", post("Content-Length: 1\r\n", "x"), (true, true)),
         ("no Host", "GET / HTTP/1.1\r\n\r\n".to_owned(), (false, true)),
         ("two Hosts", post("Host: a\r\n", ""), (false, true)),
         ("LF alone", "GET / HTTP/1.1\nHost: a\n\n".to_owned(), (false, true)),
@@ -249,6 +249,6 @@ fn known_differences_from_hyper_are_unchanged() {
             (false, true),
         ),
     ] {
-        assert_eq!(accepts(&message), want, "{what}: ours, theirs");
+        assert_eq!(accepts(&message), want, "{what}: accepted by (proxy, hyper)");
     }
 }

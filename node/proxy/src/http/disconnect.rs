@@ -1,9 +1,9 @@
-//! Whether a client still waits for its response.
+//! Detects that a client has disconnected while it waits for its response.
 //!
-//! A client that has sent its request may end its own direction and go on reading: `shutdown(SHUT_WR)`, as `nc -N` and
-//! many scripts do. From then on, only a reset says that it is gone. A client that has closed its socket altogether
-//! looks the same at first, and resets the connection as soon as something is sent to it. If nothing is sent,
-//! keep-alive probes find out.
+//! A client that has sent its request may half-close the connection and continue reading: `shutdown(SHUT_WR)`, as `nc
+//! -N` and many scripts do. From then on, only a reset shows that it has disconnected. A client that has fully closed
+//! its socket looks the same at first, and resets the connection as soon as data is sent to it. If nothing is sent, TCP
+//! keep-alive probes detect it.
 
 use std::{
     io,
@@ -18,35 +18,35 @@ use tokio::{io::Interest, net::TcpStream};
 
 use super::body::{BodyIo, BodyReader};
 
-/// How long a connection is silent before a client that only listens is probed. If the client has closed its socket,
-/// its kernel answers with a reset, but only after the minute for which it keeps the half-closed connection
+/// Idle time before the first TCP keep-alive probe to a half-closed client. If the client has closed its socket, its
+/// kernel responds with a reset, but only after the minute for which it keeps the half-closed connection
 /// (`net.ipv4.tcp_fin_timeout`).
 const PROBE_AFTER: Duration = Duration::from_secs(30);
-/// Time between two probes.
+/// Interval between TCP keep-alive probes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
-/// How many probes may go unanswered before the client counts as gone.
+/// Number of unacknowledged probes after which the client counts as disconnected.
 const PROBE_RETRIES: u32 = 6;
 
-/// Ready once the connection was reset.
+/// A future that completes when the connection is reset.
 pub(crate) type Disconnected = Pin<Box<dyn Future<Output = ()>>>;
 
-/// Whether the sender of a body is still there, as far as is known.
+/// Tracks whether the sender of a body is still connected, as far as is known.
 #[derive(Default)]
 pub(crate) enum DisconnectWatch {
-    /// The sender has not said that it stops sending.
+    /// The sender has not closed its write side.
     #[default]
     Open,
-    /// The sender has said that it sends no more. It may still listen.
+    /// The sender has closed its write side, but may still be reading.
     HalfClosed,
-    /// The sender sends no more, and its connection is watched for a reset.
+    /// The sender has closed its write side, and its connection is watched for a reset.
     AwaitingReset(Disconnected),
     /// The connection to the sender is broken.
     Closed,
 }
 
 impl DisconnectWatch {
-    /// Concludes from the last read of a connection whether the sender has gone. TLS reports an end without a closing
-    /// message as unexpected, but no part of a request is lost by that: a request says itself where it ends.
+    /// Derives the state from a read that returned EOF or an error. TLS reports EOF without close_notify as
+    /// `UnexpectedEof`, but that cannot hide a truncated request, because requests carry their own framing.
     pub(super) fn from_last_read(read: &io::Result<usize>) -> DisconnectWatch {
         match read {
             Ok(_) => DisconnectWatch::HalfClosed,
@@ -55,14 +55,14 @@ impl DisconnectWatch {
         }
     }
 
-    /// Whether the sender has stopped sending but may still listen.
+    /// Whether the sender has stopped sending but may still be reading.
     pub(super) fn is_half_closed(&self) -> bool {
         matches!(self, DisconnectWatch::HalfClosed | DisconnectWatch::AwaitingReset(_))
     }
 }
 
 impl<R: BodyIo> BodyReader<'_, R> {
-    /// Ready once the other side is gone. Bytes that it sends meanwhile are kept, as many as fit.
+    /// Ready once the peer has disconnected. Bytes that it sends meanwhile are buffered, as many as fit.
     pub(crate) fn poll_disconnected(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.release();
         if self.io.is_framed() {
@@ -83,7 +83,7 @@ impl<R: BodyIo> BodyReader<'_, R> {
                         .map_or(DisconnectWatch::Closed, DisconnectWatch::AwaitingReset);
                 }
                 DisconnectWatch::AwaitingReset(reset) => {
-                    // With no one reading, only a flush moves on what TLS has accepted but not sent.
+                    // Nothing reads from the stream any more, so only a flush sends what TLS has buffered.
                     let flush_failed = matches!(Pin::new(&mut *self.io).poll_flush(cx), Poll::Ready(Err(_)));
                     if !flush_failed {
                         ready!(reset.as_mut().poll(cx));
@@ -96,13 +96,13 @@ impl<R: BodyIo> BodyReader<'_, R> {
     }
 }
 
-/// Watches a connection that is no longer read. `None`: it cannot be watched.
+/// Watches a connection that is no longer read for a reset. Returns `None` if it cannot be watched.
 pub(crate) fn watch_for_reset(stream: &TcpStream) -> Option<Disconnected> {
     let socket = SockRef::from(stream);
     if !socket.keepalive().unwrap_or(true) {
         let probes = TcpKeepalive::new().with_time(PROBE_AFTER).with_interval(PROBE_INTERVAL);
         if let Err(error) = socket.set_tcp_keepalive(&probes.with_retries(PROBE_RETRIES)) {
-            tracing::debug!(%error, "probe a client that only listens");
+            tracing::debug!(%error, "failed to enable TCP keep-alive on a half-closed client connection");
         }
     }
     // A duplicate of the descriptor can wait for a reset without borrowing the stream, which is being written to.
@@ -113,7 +113,7 @@ pub(crate) fn watch_for_reset(stream: &TcpStream) -> Option<Disconnected> {
             let _reset = duplicate.ready(Interest::ERROR).await;
         })),
         Err(error) => {
-            tracing::warn!(%error, "watch a client that only listens");
+            tracing::warn!(%error, "failed to watch a half-closed client connection");
             None
         }
     }

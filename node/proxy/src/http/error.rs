@@ -1,4 +1,4 @@
-//! Answers that the proxy gives instead of an endpoint: which trouble gets which status.
+//! Proxy errors, and the status and body that the client receives for each.
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -7,43 +7,44 @@ use http::StatusCode;
 use super::{direct_response::LocalResponse, headers::BadRequest};
 use crate::{accept::rate_limit::RateLimited, log::Reason, upstream::connect::ConnectError};
 
-/// Why there is no response of an endpoint to forward.
+/// Why there is no upstream response to forward.
 pub(crate) enum ProxyError {
     BadRequest(BadRequest),
     BodyTooLarge,
-    /// The framing of the request's body is malformed.
+    /// The framing of the request body is malformed.
     MalformedBody,
-    /// No route takes the request.
+    /// No route matches the request.
     NoRoute,
-    /// No endpoint of the pool can be used.
+    /// No endpoint in the pool is available.
     NoTarget,
-    /// As many requests as allowed are in flight, and none of them ended in time.
+    /// The limit on requests in flight is reached, and the queue was full or the wait timed out.
     ConcurrencyLimited,
-    /// The client asks more often than the app allows.
+    /// The client exceeded the app's rate limit.
     RateLimited(RateLimited),
     /// The client's address is not allowed for this app.
     AddressDenied,
     Unreachable,
     ConnectTimeout,
-    /// The endpoint says that it has done nothing with the request.
+    /// The endpoint refused the request without processing it.
     UpstreamRefused,
-    /// The request has come back here again and again.
+    /// The request is in a forwarding loop.
     LoopDetected,
-    /// The endpoint broke off, or sent something that cannot be forwarded. The text says which.
+    /// The endpoint closed the connection early, or sent a response that cannot be forwarded. The text is the body of
+    /// the 502.
     Upstream(&'static str),
     ResponseTimeout,
     UploadTimeout,
-    /// The client has gone, so nobody would read an answer.
+    /// The client has disconnected, so no response is sent.
     ClientDisconnected,
-    /// The request was ended from outside, with everything else that still used its generation.
+    /// The request was aborted, along with everything else that still used its generation.
     Aborted,
-    /// A layer failed, or did with the request what it may not.
+    /// A tower layer failed, or made a change that is not allowed.
     LayerFailed,
-    /// A filter failed, or did with the exchange what it may not.
+    /// A WebAssembly filter failed, or made a change that is not allowed.
     FilterFailed,
-    /// A guard could not check the client in time, or the request could not be signed.
+    /// An auth provider could not check the client in time, or the request could not be signed.
     AuthUnavailable,
-    /// Nothing went wrong: a route, a guard or a layer answers the request.
+    /// Not a failure: a route, an auth provider or a layer responds to the request itself.
     LocalResponse(Arc<LocalResponse>),
 }
 
@@ -55,20 +56,20 @@ impl ProxyError {
             ProxyError::MalformedBody => (400, "malformed request body\n"),
             ProxyError::NoRoute => (404, "no route\n"),
             ProxyError::NoTarget => (503, "no endpoint available\n"),
-            ProxyError::ConcurrencyLimited => (503, "too many requests at once\n"),
+            ProxyError::ConcurrencyLimited => (503, "too many concurrent requests\n"),
             ProxyError::RateLimited(_) => (429, "too many requests\n"),
-            ProxyError::AddressDenied => (403, "not for this address\n"),
+            ProxyError::AddressDenied => (403, "client address not allowed\n"),
             ProxyError::Unreachable => (502, "no endpoint could be reached\n"),
-            ProxyError::UpstreamRefused => (503, "the endpoint takes no more requests\n"),
+            ProxyError::UpstreamRefused => (503, "the endpoint refused the request\n"),
             ProxyError::LoopDetected => {
-                (508, "the request goes in circles: a target of the app leads back to it\n")
+                (508, "forwarding loop detected: a target of the app leads back to it\n")
             }
             ProxyError::ConnectTimeout => (504, "no endpoint could be reached in time\n"),
             ProxyError::Upstream(reason) => (502, reason),
-            ProxyError::ResponseTimeout => (504, "the endpoint did not answer in time\n"),
-            ProxyError::UploadTimeout => (408, "request body came too slow\n"),
-            ProxyError::AuthUnavailable => (503, "access could not be checked\n"),
-            ProxyError::ClientDisconnected | ProxyError::Aborted => (502, "cut\n"),
+            ProxyError::ResponseTimeout => (504, "the endpoint did not respond in time\n"),
+            ProxyError::UploadTimeout => (408, "timed out reading the request body\n"),
+            ProxyError::AuthUnavailable => (503, "authentication is temporarily unavailable\n"),
+            ProxyError::ClientDisconnected | ProxyError::Aborted => (502, "request aborted\n"),
             ProxyError::LayerFailed => (500, "a layer failed\n"),
             ProxyError::FilterFailed => (500, "a filter failed\n"),
             ProxyError::LocalResponse(ref response) => (response.status, ""),
@@ -76,7 +77,7 @@ impl ProxyError {
         (status, text.into())
     }
 
-    /// Whether the connection must end, because it is unsure where the request ends or the client may send no more.
+    /// Whether the connection must close, because the end of the request is uncertain or the client may send no more.
     pub(crate) fn closes_connection(&self) -> bool {
         match self {
             ProxyError::BadRequest(_)
@@ -103,7 +104,7 @@ impl ProxyError {
         }
     }
 
-    /// What the log says about it.
+    /// The end reason for the access log.
     pub(crate) fn log_reason(&self) -> Reason {
         match self {
             ProxyError::BadRequest(_) | ProxyError::MalformedBody => Reason::BadRequest,
@@ -144,7 +145,7 @@ impl ProxyError {
         ProxyError::LocalResponse(Arc::new(response))
     }
 
-    /// Seconds after which another try may be worth it; `None`: nothing is said about that.
+    /// The value of the `Retry-After` header, in seconds; `None` omits it.
     pub(crate) fn retry_after(&self) -> Option<u64> {
         match self {
             ProxyError::ConcurrencyLimited | ProxyError::AuthUnavailable | ProxyError::UpstreamRefused => {
@@ -171,7 +172,7 @@ impl ProxyError {
         }
     }
 
-    /// The value of `Connection` in an answer; `None`: the field is left out.
+    /// The value of the `Connection` header in a local response; `None` omits it.
     pub(crate) fn connection_header(is_http10: bool, keep_alive: bool) -> Option<&'static str> {
         match (keep_alive, is_http10) {
             (false, _) => Some("close"),
@@ -180,7 +181,7 @@ impl ProxyError {
         }
     }
 
-    /// Writes an answer to the end of `out`. Returns the position in `out` where its body begins.
+    /// Appends a plain-text response to `out`. Returns the offset of its body in `out`.
     pub(crate) fn write_response(
         status: u16,
         is_http10: bool,

@@ -1,4 +1,4 @@
-//! Pages of the app for errors: in place of the words of this proxy and, where the app wants that, of its endpoints.
+//! Custom error pages. They replace the proxy's default error bodies and, if configured, the error responses of endpoints.
 
 use std::task::{Context, Poll, Waker};
 
@@ -15,10 +15,10 @@ use super::{
 };
 use crate::{config::ErrorPageConfig, metrics::AppMetrics, worker::Worker};
 
-/// Largest body of a response that is read to its end only to use the connection again, in bytes.
+/// Largest response body that is read and discarded only to reuse the connection, in bytes.
 const DISCARD_BYTES_MAX: u64 = 64 * 1024;
 
-/// Fields that are about the body of a response, beside all that begin with `content-`.
+/// Headers that describe the response body, in addition to all that start with `content-`.
 const BODY_HEADERS: [&[u8]; 7] = [
     b"accept-ranges",
     b"digest",
@@ -29,14 +29,15 @@ const BODY_HEADERS: [&[u8]; 7] = [
     b"want-digest",
 ];
 
-/// Checks that a page can be sent.
+/// Checks that the page's content type is a valid header value.
 pub(crate) fn validate(page: &ErrorPageConfig) -> Result<(), String> {
     rewrite::validate_header("Content-Type", &page.content_type)
         .map(drop)
-        .map_err(|error| format!("a page for errors: {error}"))
+        .map_err(|error| format!("error page: {error}"))
 }
 
-/// Returns the page for an answer of the proxy itself. One that a route or a service gives keeps its own body.
+/// Returns the error page for a response that the proxy generates. A response from a route or an auth service keeps its
+/// own body, if it has one.
 pub(super) fn for_proxy_error(
     pages: &[ErrorPageConfig],
     error: &ProxyError,
@@ -61,7 +62,7 @@ pub(super) fn for_proxy_error(
     pages.iter().find(|page| matches_status(page, status)).map(|page| build_response(page, status, headers))
 }
 
-/// Returns the page for a response of an endpoint, with the fields that are not about the body that it replaces.
+/// Returns the error page that replaces an upstream response. Headers that do not describe the replaced body are kept.
 pub(super) fn for_upstream_response(
     pages: &[ErrorPageConfig],
     request: &Head,
@@ -69,7 +70,7 @@ pub(super) fn for_upstream_response(
 ) -> Option<LocalResponse> {
     let status = response.status();
     let page = pages.iter().find(|page| page.of_endpoints && matches_status(page, status))?;
-    // Browsers do not display a challenge, and skipping its body could close the connection that the login is on.
+    // Browsers do not display a challenge, and discarding its body could close the connection that carries the login.
     if is_grpc(request) || is_grpc(response) || super::connection_auth::is_challenge(response) {
         return None;
     }
@@ -96,8 +97,7 @@ fn build_response(page: &ErrorPageConfig, status: u16, mut header_lines: Vec<u8>
     LocalResponse { status, header_lines, body: Bytes::copy_from_slice(page.body.as_bytes()) }
 }
 
-/// Leaves out the body of a response. If all of it has come with the head, the connection can be used again; nobody
-/// waits for the rest.
+/// Discards a response body without waiting for it. The connection is reused only if the whole body has already arrived.
 pub(super) fn discard_body(
     mut upstream_response: UpstreamResponse,
     response: &Head,
@@ -166,7 +166,7 @@ mod tests {
             ProxyError::from_response(LocalResponse { status, header_lines: Vec::new(), body: body.into() })
         };
         assert_eq!(body(&direct(503, "")), Some("soon".into()));
-        assert_eq!(body(&direct(503, "maintenance")), None, "a route has its own words");
+        assert_eq!(body(&direct(503, "maintenance")), None, "a route's own body is kept");
         assert_eq!(body(&direct(302, "")), None);
         let grpc = head("POST /a.B/C HTTP/1.1\nHost: a\nContent-Type: application/grpc+proto");
         assert!(for_proxy_error(&pages, &ProxyError::ConcurrencyLimited, &grpc).is_none());

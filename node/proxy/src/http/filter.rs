@@ -1,6 +1,6 @@
-//! Takes exchanges through the filters of their app: requests from the first filter to the last, responses back.
+//! Runs an app's filter chain: requests pass from the first filter to the last, responses in reverse order.
 //!
-//! Filters run on the thread of the worker. One that waits for something stops its own exchange only.
+//! Filters run on the worker's thread. A filter that waits for something pauses only the request that it is processing.
 
 use std::{
     future::poll_fn,
@@ -41,36 +41,36 @@ pub(crate) use instance::{LocalFilter, start_all};
 
 pub(crate) type Instance = flotilla_filter::Instance<FilterContext>;
 
-/// Most bytes of a body that filters may hold back.
+/// Maximum number of body bytes that a filter may buffer.
 const BUFFERED_BYTES_MAX: usize = 16 << 20;
 
-/// An exchange on its way through the filters of its app. Dropping it tells them that the exchange is over.
+/// The filter state of one request and its response. Dropping it notifies the filters that the request is complete.
 pub(crate) struct FilterChain {
     worker: Rc<Worker>,
     worker_config: Rc<WorkerConfig>,
     context: Arc<FilterContext>,
     entries: Vec<ChainEntry>,
-    /// The bodies, by [`Direction`].
+    /// The state of the request and response bodies, indexed by [`Direction`].
     bodies: [BodyState; 2],
-    /// Why the exchange does not go on.
+    /// Why processing was stopped, if it was.
     error: Option<ProxyError>,
 }
 
-/// One filter of an exchange.
+/// The state of one filter for one request.
 struct ChainEntry {
     local: Rc<LocalFilter>,
     instance: InstanceHandle,
-    /// The id by which the filter knows the exchange.
+    /// The context id by which the filter identifies the request.
     id: i32,
-    /// Whether the exchange goes past this filter, because it has failed and may.
+    /// Whether this filter is skipped, for example because it has failed and is configured to fail open.
     is_bypassed: bool,
     /// Whether the filter has been called with the request headers.
     has_seen_request: bool,
-    /// What the filter holds back, by [`Direction`].
+    /// `Some` while the filter has paused a body, with what follows the bytes that it buffers. Indexed by [`Direction`].
     paused: [Option<NextPart>; 2],
 }
 
-/// What comes behind the bytes of a body that are there.
+/// What follows the body bytes received so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum NextPart {
     /// More bytes.
@@ -79,21 +79,21 @@ enum NextPart {
     Trailers,
 }
 
-/// A body on its way through the filters.
+/// The progress of a body through the filter chain.
 #[derive(Default)]
 struct BodyState {
-    /// Whether the filters look at it.
+    /// Whether the body is passed through the filters.
     is_filtered: bool,
-    /// Bytes that have passed all filters, and how many of them were used.
+    /// Bytes that have passed all filters, and how many of them were consumed.
     output: Vec<u8>,
     consumed: usize,
-    /// Whether all of it has gone into the first filter.
+    /// Whether the whole body has entered the first filter.
     input_ended: bool,
-    /// Whether all of it has passed the last filter.
+    /// Whether the whole body has passed the last filter.
     is_complete: bool,
-    /// The trailers as field lines.
+    /// The trailers as header lines.
     trailers: Vec<u8>,
-    /// How many bytes are still to come, if the length was announced.
+    /// How many bytes remain, if the body has a `content-length`.
     remaining: Option<u64>,
 }
 
@@ -150,8 +150,8 @@ impl FilterChain {
         Ok(chain)
     }
 
-    /// Passes the request headers through the filters, and copies the result to `request`. `body`: how its body is
-    /// framed, which may change.
+    /// Passes the request headers through the filters, and copies the result to `request`. `body`: the framing of the
+    /// request body, which filters may change.
     pub(super) async fn on_request_headers(
         &mut self,
         request: &mut Head,
@@ -169,8 +169,8 @@ impl FilterChain {
         Ok(())
     }
 
-    /// Shows the filters the head of a response, and takes over their changes. `body`: how its body is framed. Returns
-    /// whether the body may get another length than it has.
+    /// Passes the response headers through the filters, and copies the result to `response`. `body`: the framing of the
+    /// response body. Returns whether the body's length may change.
     pub(super) async fn on_response_headers(
         &mut self,
         response: &mut Head,
@@ -211,7 +211,7 @@ impl FilterChain {
             Framing::Length(1..) if self.has_body_callback(Direction::Response) => {
                 context::content_length(response).map_or(Framing::UntilClose, Framing::Length)
             }
-            // The body cannot get another length, or is streamed without one.
+            // The body's length cannot change, or the body is streamed without one.
             Framing::Length(_) | Framing::Chunked | Framing::UntilClose => {
                 context::set_content_length(response, length);
                 body
@@ -226,7 +226,7 @@ impl FilterChain {
         self.entries.iter().any(|entry| !entry.is_bypassed && entry.instance.borrow().reads_body(direction))
     }
 
-    /// Prepares for a body that arrives with the framing `received` and leaves with the framing `body`.
+    /// Prepares for a body that is received with the framing `received` and forwarded with the framing `body`.
     fn prepare_body(&mut self, direction: Direction, received: Framing, body: Framing) {
         self.bodies[direction as usize] = BodyState {
             is_filtered: received != Framing::Length(0) && self.has_body_callback(direction),
@@ -238,12 +238,12 @@ impl FilterChain {
         };
     }
 
-    /// Whether the body has to go through [`FilteredBody`].
+    /// Whether the body must be read through [`FilteredBody`].
     pub(super) fn filters_body(&self, direction: Direction) -> bool {
         self.bodies[direction as usize].is_filtered
     }
 
-    /// Why the exchange does not go on, once a body has broken off with [`BodyError::Filter`].
+    /// Takes the reason why processing was stopped, after a body has failed with [`BodyError::Filter`].
     pub(super) fn take_error(&mut self) -> Option<ProxyError> {
         self.error.take()
     }
@@ -267,7 +267,7 @@ impl FilterChain {
         if self.error.is_some() { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// The index of the filter that sees what goes this way as the `turn`-th one, from 0.
+    /// The index of the filter at `position` (from 0) in the processing order of this direction.
     fn index_at(&self, direction: Direction, position: usize) -> usize {
         match direction {
             Direction::Request => position,
@@ -311,7 +311,7 @@ impl FilterChain {
         Ok(())
     }
 
-    /// Tells a filter of something, and does what it asks for.
+    /// Invokes a filter callback, and dispatches the HTTP calls and timer changes that the filter has requested.
     fn invoke(
         &mut self,
         index: usize,
@@ -328,7 +328,7 @@ impl FilterChain {
         self.apply_failure_policy(index, result)
     }
 
-    /// Decides what a failure of a filter means for the exchange.
+    /// If a filter has failed, applies its failure policy: fails the request, or continues.
     fn apply_failure_policy(
         &mut self,
         index: usize,
@@ -338,7 +338,7 @@ impl FilterChain {
         if let Some(name) = rejected {
             let local = &self.entries[index].local;
             local.record_failure(&Crash(format!(
-                "it set the header `{name}` to something that cannot be sent"
+                "the filter set an invalid name or value for the header `{name}`"
             )));
             ensure_fail_open(local)?;
         }
@@ -349,7 +349,7 @@ impl FilterChain {
         })
     }
 
-    /// The answer that a filter gives itself.
+    /// Converts a filter's local reply into the response for the client.
     fn local_reply(&self, reply: LocalReply) -> ProxyError {
         let reply = if is_grpc(&self.context.state().request) { reply.into_grpc() } else { reply };
         let LocalReply { status, fields, mut body, grpc_status: _ } = reply;
@@ -373,7 +373,7 @@ impl FilterChain {
         ProxyError::from_response(LocalResponse { status, header_lines: lines, body: body.into() })
     }
 
-    /// Takes bytes of a body through the filters, from the one at `from` in their order.
+    /// Passes body bytes through the filters, starting at position `from` in the processing order.
     fn run_body(
         &mut self,
         direction: Direction,
@@ -382,7 +382,7 @@ impl FilterChain {
         next: NextPart,
     ) -> Result<(), ProxyError> {
         for position in from..self.entries.len() {
-            // Without a callback there is no verdict, and what the next filter holds must stay held.
+            // Without a callback there is no verdict, and data that the next filter buffers must stay buffered.
             if bytes.is_empty() && next == NextPart::Data {
                 return Ok(());
             }
@@ -436,7 +436,7 @@ impl FilterChain {
             let Some(new_remaining) = checked else {
                 tracing::warn!(
                     app = %self.worker_config.local.generation.config.app,
-                    "a filter has produced a body whose length is not its `content-length`"
+                    "filter produced a body whose length does not match its `content-length`"
                 );
                 return Err(ProxyError::FilterFailed);
             };
@@ -450,7 +450,7 @@ impl FilterChain {
         Ok(())
     }
 
-    /// Lets go on what filters have held back and hold no longer.
+    /// Forwards the buffered body data of filters that have resumed.
     fn resume(&mut self, direction: Direction, cx: &Context<'_>) -> Result<(), ProxyError> {
         for position in (0..self.entries.len()).rev() {
             let index = self.index_at(direction, position);
@@ -475,7 +475,7 @@ impl FilterChain {
         Ok(())
     }
 
-    /// Ready once there are bytes that have passed all filters, as [`BodySource::poll_bytes`]. `source`: where the body comes from.
+    /// Ready once bytes have passed all filters, like [`BodySource::poll_bytes`]. `source`: the unfiltered body.
     pub(super) fn poll_body<S: BodySource + ?Sized>(
         &mut self,
         direction: Direction,
@@ -580,7 +580,7 @@ fn frame_request(request: &mut Head, received: Framing, may_change: bool) -> Fra
     length.map_or(Framing::Chunked, Framing::Length)
 }
 
-/// Whether exchanges go on without a filter that has failed.
+/// Returns `Ok` if requests may continue without this filter after it has failed.
 fn ensure_fail_open(local: &LocalFilter) -> Result<(), ProxyError> {
     match local.filter.config.failure {
         FilterFailure::Closed => Err(ProxyError::FilterFailed),
@@ -603,7 +603,7 @@ impl Drop for FilterChain {
     }
 }
 
-/// A body that goes through the filters of its exchange.
+/// A body that is read through the filter chain of its request.
 pub(super) struct FilteredBody<'a, S: ?Sized> {
     pub(super) source: &'a mut S,
     pub(super) chain: &'a mut FilterChain,

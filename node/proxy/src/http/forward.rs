@@ -1,7 +1,8 @@
-//! The request pipeline of HTTP/1, HTTP/2 and HTTP/3: [`serve_request`] lists its phases, and `docs/pipeline.md` describes them.
+//! The request pipeline of HTTP/1, HTTP/2 and HTTP/3: [`serve_request`] lists its phases, and `docs/pipeline.md`
+//! describes them.
 //!
-//! The task of the connection drives both directions. Nothing is allocated for a request: the worker lends what is
-//! needed as [`RequestBuffers`].
+//! The connection's task drives both directions. Nothing is allocated per request: the [`RequestBuffers`] come from the
+//! worker's pool.
 
 use std::{rc::Rc, sync::Arc, time::Duration};
 
@@ -46,20 +47,20 @@ mod admit;
 mod downstream;
 mod respond;
 
-/// The buffers and heads that one request needs. The worker lends them for as long as the request lasts.
+/// The buffers and message heads of one request. They are taken from the worker's pool for the duration of the request.
 #[derive(Default)]
 pub(crate) struct RequestBuffers {
     pub(crate) request: Head,
     pub(super) response: Head,
-    /// The body of the request as it comes from the client.
+    /// Decodes the request body from the client.
     pub(super) upload: BodyDecoder,
-    /// The request as it goes to the endpoint.
+    /// Writes the request to the endpoint.
     pub(super) request_writer: MessageWriter,
-    /// The body of the response as it comes from the endpoint.
+    /// Decodes the response body from the endpoint.
     pub(super) download: BodyDecoder,
-    /// The response as it goes to the client.
+    /// Writes the response to the client.
     response_writer: MessageWriter,
-    /// Fields for the response, set by a service that was asked whether the request may pass.
+    /// Response headers set by an external authorization service.
     pub(super) auth_headers: HeaderMutations,
 }
 
@@ -84,52 +85,52 @@ impl Recycle for RequestBuffers {
     }
 }
 
-/// The next step for the client's connection after a request.
+/// Whether the client connection is kept alive after a request.
 pub(crate) enum KeepAlive {
-    /// The connection carries another request.
+    /// The connection is kept open for another request.
     Reuse,
     Close(CloseAction),
 }
 
-/// A request from its head to the end of its response. Dropping it counts the request.
+/// The state of a request, from its head to the end of its response. Dropping it records the metrics and the access log.
 struct Exchange {
     worker_config: Rc<WorkerConfig>,
     /// Keeps the generation that serves the request alive.
     generation_guard: Option<GenerationGuard>,
-    /// The berth of the request among those the app may have in flight; `None` where the app sets no limit.
+    /// The request's permit of the app's concurrency limit; `None` if the app has no limit.
     permit: Option<Permit>,
     start: Instant,
-    /// Time from the start to the head of the response; `None` before that.
+    /// Time from the start of the request to the response head; `None` until then.
     first_byte: Option<Duration>,
-    /// Time from the start to the end of the response, if it is known without reading the clock once more.
+    /// Time from the start of the request to the end of the response, if known without reading the clock again.
     total_time: Option<Duration>,
-    /// The index of the route that took the request, in file order.
+    /// The index of the matched route, in file order.
     route: Option<usize>,
-    /// The client's spelling of the path, if it is not the normalised one and is safe to send to the target.
+    /// The path as the client sent it, if it differs from the normalised one and is safe to send to the target.
     original_path: Option<Box<OriginalPath>>,
     /// The cookie that names the chosen pool, if the route is sticky by cookie.
     pool_cookie: Option<Arc<PoolCookie>>,
-    /// The status that is counted for the request.
+    /// The status code that is recorded for the request.
     status: u16,
-    /// Whether this is the last request that the connection may carry.
+    /// Whether this request reaches the connection's request limit.
     max_requests_reached: bool,
-    /// Whether the client said that this is its last request.
+    /// Whether the client has signalled that this is its last request, such as with `Connection: close`.
     close_requested: bool,
     /// Whether the method is HEAD.
     is_head: bool,
-    /// Whether the client asks to change the protocol.
+    /// Whether the client requests a protocol upgrade.
     is_upgrade: bool,
-    /// Whether the request is a CONNECT that a route may take.
+    /// Whether the request is a CONNECT that a route may accept.
     is_connect: bool,
-    /// The coding that the client prefers, if the app compresses.
+    /// The content coding that the client prefers, if the app has compression enabled.
     accept_encoding: Option<ContentCoding>,
-    /// The port where the client can go on in HTTP/3, as it reaches it; `None`: nowhere.
+    /// The HTTP/3 port to advertise, as seen by the client; `None` if HTTP/3 is not available.
     http3_port: Option<u16>,
-    /// The filters of the app on their way with the request; `None`: there are none.
+    /// The filter state of this request; `None` if the app has no filters.
     filter_chain: Option<Box<FilterChain>>,
     /// Whether a filter may change the length of the response.
     length_may_change: bool,
-    /// The record of the request for the log; `None`: nobody wants one.
+    /// The request's access log record; `None` if the request is neither logged nor traced.
     log_record: Option<Box<RecordBuilder>>,
 }
 
@@ -155,7 +156,7 @@ impl Exchange {
             route: None,
             original_path: None,
             pool_cookie: None,
-            // The status that is counted if the client goes away before it is answered, as in nginx.
+            // As in nginx, 499 is recorded if the client disconnects before it receives a response.
             status: 499,
             max_requests_reached,
             close_requested: false,
@@ -212,7 +213,7 @@ impl Drop for Exchange {
     }
 }
 
-/// Serves the request whose head is in `parts`. Every HTTP version calls this, once per request.
+/// Serves the request whose head is in `bufs`. Every HTTP version calls this, once per request.
 ///
 /// A phase that returns `Err` ends the request with a local response. Phases that few apps use are boxed, so that they
 /// do not enlarge every connection's task.
@@ -391,7 +392,8 @@ fn write_request(request: &Head, writer: &mut MessageWriter, body: Framing) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// The copy of a request for a mirror that waits for the body. One without a body is sent at once.
+/// Starts mirroring a request, and returns the mirror request if it still needs the body. One without a body is sent
+/// immediately.
 fn start_mirror(
     exchange: &Exchange,
     worker: &Rc<Worker>,

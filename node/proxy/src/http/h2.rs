@@ -1,9 +1,10 @@
-//! HTTP/2 with clients: one task per connection, and one per stream on the same thread.
+//! The HTTP/2 server: one task per connection, and one per stream on the same thread.
 //!
-//! Frames, fields and flow control are handled here and not by the `h2` crate, which needs as many instructions for a
-//! request as everything else together. What the streams of a connection share is the [`Mux`]. Each stream chooses its
-//! own generation and is answered by the same code as a request in HTTP/1.1, see [`stream`]. This file holds how a
-//! connection begins, what it may not do, and how it ends politely. Connections to endpoints are in [`client`].
+//! Framing, HPACK and flow control are implemented here instead of using the `h2` crate, which needs as many
+//! instructions per request as the rest of the proxy together. The streams of a connection share a [`Mux`]. Each stream
+//! selects its own generation and is handled by the same code as an HTTP/1.1 request, see [`stream`]. This file
+//! contains the handshake, the enforcement of limits and the graceful shutdown. The client for upstream connections is
+//! in [`client`].
 
 use std::{
     cell::RefCell,
@@ -58,15 +59,15 @@ use mux::{Mux, Peer};
 use server_recv::{GOAWAY_PING, LAST_PING, NewStream, RequestReceiver, ServerEvent};
 use stream::StreamIo;
 
-/// How long the client may take from accept until its preface has come.
+/// Timeout from accepting a connection until the client preface has been received.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A connection that has sent more bytes than this closes only after the client has acknowledged a last PING. Less fits
-/// into the initial window (RFC 9113 §6.9.2), and is on its way at once.
+/// A connection that has sent more bytes than this closes only after the client has acknowledged a final PING. Less
+/// than this fits into the initial window (RFC 9113 §6.9.2) and is sent immediately.
 const UNCONFIRMED_BYTES_MAX: u64 = 65_535;
 /// How many bytes the receive windows of one connection may grow by. Further streams keep their initial window.
 const WINDOW_GROWTH_MAX: u64 = 2 * window::GROWN_BYTES_MAX;
 
-/// Serves one HTTP/2 connection to its end. `begun`: bytes that were read of it already.
+/// Serves one HTTP/2 connection until it closes. `prefix` holds the bytes that were already read from it.
 pub(crate) async fn serve(
     worker: Rc<Worker>,
     listener: ListenerRef,
@@ -117,15 +118,15 @@ pub(crate) async fn serve(
             }
         };
     drop(session);
-    // An upload that has its response may still be on its way to the target, and a shutdown waits for connections only.
+    // An upload may still be streaming to the target after its response, and a shutdown waits only for connections.
     let is_idle = poll_fn(|_| if streams.is_idle() { Poll::Ready(()) } else { Poll::Pending });
     let _idle_or_aborted = worker.clock.timeout_at(&streams.timer, NEVER, is_idle).await;
     close_reason
 }
 
-/// One HTTP/2 connection of a client.
+/// The server side of one HTTP/2 connection.
 struct Session {
-    /// Bytes that were read before the connection was known to be HTTP/2, and not looked at yet.
+    /// Unprocessed bytes that were read before the connection was detected as HTTP/2.
     prefix: Bytes,
     io: Stream,
     read_buf: ReadBuffer,
@@ -133,11 +134,11 @@ struct Session {
     receiver: RequestReceiver,
     mux: Rc<RefCell<Mux>>,
     goaway: GoAwayState,
-    /// How the connection ends once everything is sent. Nothing more is read then.
+    /// Set when the connection is to close once its output is flushed. No more frames are processed after that.
     close_reason: Option<CloseReason>,
-    /// False after a connection error. Nothing is waited for then but a moment for the GOAWAY.
+    /// False after a connection error. The connection then waits only briefly, for the GOAWAY to be written.
     is_graceful: bool,
-    /// Progress of the last responses, once the connection is ending and their requests are done.
+    /// Delivery progress of the last responses, once the connection is closing and their requests are done.
     linger: Option<Linger>,
     state: ConnectionState,
 }
@@ -147,25 +148,25 @@ enum CloseMode {
     Immediate(CloseReason),
     /// All frames were written, but the client may still send some.
     Lingering(CloseReason),
-    /// A write has failed, but the socket may hold the end of an upload whose client has closed.
+    /// A write has failed, but the socket may still hold the end of an upload whose client has closed.
     AfterReading(CloseReason),
 }
 
-/// What the two sides have said about the end of the connection.
+/// Progress of the graceful shutdown of a connection (RFC 9113 §6.8).
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum GoAwayState {
     NotSent,
-    /// The client was told that the connection ends, and may not have heard it.
+    /// The first GOAWAY was sent, but the client may not have received it yet.
     Announced,
-    /// No more streams are begun. The connection ends with the last one, in this way.
+    /// No new streams are started. The connection closes with this reason after its last stream.
     Draining(CloseReason),
-    /// All streams have ended, and the connection ends when the client acknowledges [`LAST_PING`]. An acknowledgement of
-    /// TCP is not enough: it may come from a load balancer, which drops what it has buffered when a WINDOW_UPDATE of the
-    /// client meets a closed socket.
+    /// All streams have ended, and the connection closes when the client acknowledges [`LAST_PING`]. A TCP ACK is not
+    /// enough: it may come from a load balancer, which drops its buffered data when a WINDOW_UPDATE from the client
+    /// hits a closed socket.
     AwaitingPingAck(CloseReason),
 }
 
-/// Ends the streams with their connection.
+/// Aborts all streams of the connection.
 impl Drop for Session {
     fn drop(&mut self) {
         self.mux.borrow_mut().abort_streams();
@@ -173,7 +174,7 @@ impl Drop for Session {
 }
 
 impl Session {
-    /// Sends the settings of this side, and waits for the preface of the client.
+    /// Sends the server's SETTINGS frame and waits for the client preface.
     fn poll_preface(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let _flushed: Poll<()> = self.poll_flush(cx)?;
         while self.read_buf.bytes().len() < PREFACE.len() {
@@ -188,7 +189,7 @@ impl Session {
         Poll::Ready(Ok(()))
     }
 
-    /// Serves streams until there are no more.
+    /// Drives the connection until it is ready to be closed.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<CloseMode> {
         self.mux.borrow_mut().begin_poll(cx);
         loop {
@@ -212,7 +213,7 @@ impl Session {
                 self.after_last_stream(close_reason);
                 continue;
             } else if read.is_ready() && !self.mux.borrow().is_backlogged() {
-                // The client listens again, so it is listened to.
+                // The write backlog has drained, so reading can resume.
                 continue;
             }
             if self.state.update_idle_timer() {
@@ -237,8 +238,8 @@ impl Session {
         }
     }
 
-    /// Returns how to close a connection whose socket failed. A client that has its last response may close without
-    /// reading the frames behind it, which resets the connection and is no error.
+    /// Returns how to close a connection after an I/O error. A client that has its last response may close without
+    /// reading the frames that follow it. That resets the connection but is not an error.
     fn close_after_io_error(&self) -> CloseMode {
         let mut mux = self.mux.borrow_mut();
         match self.goaway {
@@ -256,7 +257,7 @@ impl Session {
         }
     }
 
-    /// Ends the connection after its last stream, or first waits for the client to read what was sent.
+    /// Closes the connection after its last stream, or first waits for the client to read what was sent.
     fn after_last_stream(&mut self, close_reason: CloseReason) {
         if self.mux.borrow().queued() <= UNCONFIRMED_BYTES_MAX {
             return self.shutdown(close_reason, Reason::NO_ERROR);
@@ -268,19 +269,20 @@ impl Session {
         self.state.start_draining();
     }
 
-    /// Sets the next deadline of an ending connection if its client may still be reading. Returns false if it is not.
+    /// Sets the next deadline of a closing connection, and returns whether the client may still be reading.
     fn keep_lingering(&mut self) -> bool {
         let read_time = linger::read_time(self.mux.borrow().queued());
         let queued = self.mux.borrow().unsent().len() as u64 + u64::from(self.io.unacked_bytes());
         let ConnectionState { worker, streams, .. } = &self.state;
         let now = worker.clock.now();
-        // The first deadline comes when the connection has been without a request for that long.
+        // At the first deadline, the connection has already been idle for `GOAWAY_WAIT`.
         let linger = self.linger.get_or_insert_with(|| Linger::started_before(now, GOAWAY_WAIT));
         worker.clock.set(&streams.timer, worker.clock.after(linger::CHECK_INTERVAL));
         !linger.may_close(now, queued, read_time.min(linger::read_time_max(worker)))
     }
 
-    /// Reads frames as long as there are any. Ready if no more are wanted now.
+    /// Reads and processes all available frames. Ready when reading must stop: the connection is closing, or its write
+    /// backlog is too large.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
             self.process_frames();
@@ -296,7 +298,7 @@ impl Session {
         }
     }
 
-    /// Reads once, and returns how many bytes came.
+    /// Reads once, checks the flood limits, and returns the number of bytes read.
     fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         let Session { prefix, io, read_buf, flood_guard, mux, linger, state, .. } = self;
         let ConnectionState { worker, streams, .. } = state;
@@ -310,7 +312,7 @@ impl Session {
         if let Some(linger) = linger {
             linger.on_received(worker.clock.now());
         }
-        // Cancelling a response that has begun is no rapid reset: the client has waited for the work to be done.
+        // Cancelling a response that has started is not a rapid reset: the client has waited for the work to be done.
         flood_guard.add_credit(FloodCounter::Resets, mux.borrow_mut().take_responses_started());
         flood_guard.add_credit(FloodCounter::Resets, streams.reset_credits.take());
         flood_guard.add_credit(FloodCounter::Pings, mux.borrow_mut().take_ping_credit());
@@ -330,12 +332,12 @@ impl Session {
         Poll::Ready(Ok(n))
     }
 
-    /// Writes what the streams have laid out.
+    /// Writes the frames that the streams have queued.
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.mux.borrow_mut().poll_flush(cx, &mut self.io)
     }
 
-    /// Takes all frames that have come whole.
+    /// Processes all complete frames in the read buffer.
     fn process_frames(&mut self) {
         while self.close_reason.is_none() {
             let Session { read_buf, receiver, mux, state, .. } = self;
@@ -377,7 +379,7 @@ impl Session {
                     self.goaway = GoAwayState::Draining(close_reason);
                 }
                 Err(H2Error::Connection(reason) | H2Error::Stream(_, reason)) => {
-                    // The client sends frames that cost it nothing: empty ones, or lists of fields without end.
+                    // The client is flooding with cheap frames: empty DATA frames, or endless header blocks.
                     if reason == Reason::ENHANCE_YOUR_CALM {
                         limits.h2_frames.inc();
                     }
@@ -387,7 +389,7 @@ impl Session {
         }
     }
 
-    /// Answers a request in a task of its own.
+    /// Spawns a task that handles a new request.
     fn spawn_request(&mut self, new_stream: NewStream) {
         let ConnectionState { worker, listener, client_info, streams, .. } = &self.state;
         let io = StreamIo::new(&self.mux, &new_stream);
@@ -420,7 +422,7 @@ impl Session {
         }
     }
 
-    /// Ends a connection that has carried `excess` requests more than its limit.
+    /// Shuts down a connection that has served `excess` requests more than its limit.
     #[cold]
     fn enforce_request_limit(&mut self, excess: u32) {
         if !self.state.is_draining {
@@ -428,13 +430,13 @@ impl Session {
         } else if self.goaway == GoAwayState::Announced
             && excess >= self.state.worker.shared.handshake_limits.http2.streams
         {
-            // No more can have been in flight, so the client ignores the first GOAWAY.
+            // More requests cannot have been in flight, so the client is ignoring the first GOAWAY.
             self.mux.borrow_mut().send_final_goaway(Reason::NO_ERROR);
             self.goaway = GoAwayState::Draining(CloseReason::Done);
         }
     }
 
-    /// Ends the connection in two steps, so that no stream that is already on its way is lost (RFC 9113 §6.8).
+    /// Starts the two-step GOAWAY sequence, which loses no stream that is already in flight (RFC 9113 §6.8).
     fn begin_graceful_shutdown(&mut self) {
         if self.goaway == GoAwayState::NotSent {
             self.goaway = GoAwayState::Announced;
@@ -443,7 +445,7 @@ impl Session {
         self.state.start_draining();
     }
 
-    /// Ends the connection once the client was told why.
+    /// Sends GOAWAY with `reason` and aborts all streams. The connection closes once the frame is written.
     fn shutdown(&mut self, close_reason: CloseReason, reason: Reason) {
         let mut mux = self.mux.borrow_mut();
         mux.send_final_goaway(reason);
@@ -454,8 +456,8 @@ impl Session {
     }
 }
 
-/// Answers one request.
-#[expect(clippy::manual_async_fn, reason = "that has room for its arguments twice")]
+/// Handles one request.
+#[expect(clippy::manual_async_fn, reason = "an async fn stores its arguments twice")]
 fn handle_request(
     mut connection: Connection<StreamIo>,
     mut buffers: Box<RequestBuffers>,
@@ -466,7 +468,7 @@ fn handle_request(
         connection.worker.request_buffers.put(buffers);
         let Connection { mut io, read_buf, worker, deadline, .. } = connection;
         let is_complete = finish_stream(&mut io, keep_alive, &worker, &deadline).await;
-        // A complete response was counted when it began.
+        // A complete response has already earned its reset credit when it started.
         if !is_complete && (io.has_responded() || stream_guard.0.is_old(io.stream_id(), worker.clock.now())) {
             stream_guard.0.reset_credits.update(|ended| ended.saturating_add(1));
         }
@@ -478,7 +480,7 @@ fn handle_request(
     }
 }
 
-/// Answers a request whose head cannot be accepted.
+/// Rejects a request whose head is malformed or too large.
 fn reject_request(
     connection: Connection<StreamIo>,
     malformed: MalformedHead,
@@ -486,7 +488,7 @@ fn reject_request(
 ) {
     let Connection { mut io, worker, deadline, .. } = connection;
     match malformed {
-        // RFC 9113 §8.1.1: a malformed request is an error of its stream.
+        // RFC 9113 §8.1.1: a malformed request is a stream error.
         MalformedHead::Syntax | MalformedHead::BareLineFeed | MalformedHead::TooManyEmptyLines => {
             worker.limit_metrics.framing.inc();
             io.reject(Reason::PROTOCOL_ERROR);

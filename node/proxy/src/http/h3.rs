@@ -1,8 +1,8 @@
-//! HTTP/3 with clients: one task per connection, and one per request on the same thread.
+//! The HTTP/3 server: one task per connection, and one per request on the same thread.
 //!
-//! quinn does everything up to the bytes of a stream. Frames and fields are read here, because the `h3` crate neither
-//! says when a client gives up a request nor lets one wait for room to write without a future for each piece. Each
-//! request chooses its own generation and is answered by the same code as one in HTTP/1.1, see [`stream`].
+//! quinn provides the QUIC streams. Framing and QPACK are implemented here, because the `h3` crate neither reports when
+//! a client cancels a request nor supports waiting for send capacity without a future per chunk. Each request selects
+//! its own generation and is handled by the same code as an HTTP/1.1 request, see [`stream`].
 
 use std::{
     cell::Cell,
@@ -47,17 +47,17 @@ use control::ControlStreams;
 use stream::{RequestError, StreamIo};
 use windows::{StreamWindow, WindowShare, Windows};
 
-/// How long cancelled requests are counted before the count begins at zero again, in milliseconds.
+/// Length of the window in which cancelled requests are counted, in milliseconds.
 const CANCEL_WINDOW_MILLIS: u64 = 10_000;
-/// The largest number that a stream of a request can have: with it, GOAWAY ends nothing yet (RFC 9114 §5.2).
+/// The highest ID of a request stream. A GOAWAY with this ID rejects no request yet (RFC 9114 §5.2).
 const STREAM_ID_MAX: u64 = (1 << 62) - 4;
 
-/// How long a client may take to let the proxy open a stream for its settings.
+/// How long to wait for the client to allow the server's control stream to be opened.
 const CONTROL_STREAM_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the client may take to hear which requests were the last ones, before the connection closes.
+/// Minimum time between sending the final GOAWAY and closing the connection.
 const FINAL_GOAWAY_WAIT: Duration = Duration::from_millis(200);
 
-/// Serves one HTTP/3 connection to its end.
+/// Serves one HTTP/3 connection until it closes.
 pub(crate) async fn serve(
     worker: Rc<Worker>,
     listener: ListenerRef,
@@ -84,19 +84,19 @@ pub(crate) async fn serve(
     .await
 }
 
-/// One HTTP/3 connection of a client.
+/// The server side of one HTTP/3 connection.
 struct Session {
     quic: Quic,
     windows: Rc<Windows>,
     limits: Http2Limits,
     cancellations: Rc<CancelCounter>,
     read_estimate: Rc<ReadEstimate>,
-    /// The number behind that of the last request.
+    /// The stream ID that follows the last accepted request.
     next_stream_id: u64,
     state: ConnectionState,
 }
 
-/// What happens on a connection.
+/// An event that the connection task handles.
 enum Event {
     Request(SendStream, RecvStream),
     UniStream(RecvStream),
@@ -116,12 +116,12 @@ impl Session {
                 Err(expired) => return expired.into(),
             };
         let control_streams = Rc::new(ControlStreams::default());
-        // Whether a GOAWAY has named the last request, and whether the next deadline closes the connection.
+        // Whether the final GOAWAY was sent, and whether the next deadline closes the connection.
         let (mut final_goaway_sent, mut is_closing) = (false, false);
         loop {
             match self.next_event().await {
                 Event::Request(mut send, mut recv) if final_goaway_sent => {
-                    // The client may repeat the request elsewhere (RFC 9114 §4.1.1).
+                    // The client may retry the request on another connection (RFC 9114 §4.1.1).
                     let _closed =
                         (send.reset(error_code::REQUEST_REJECTED), recv.stop(error_code::REQUEST_REJECTED));
                 }
@@ -130,7 +130,7 @@ impl Session {
                         send_goaway(&mut control, STREAM_ID_MAX);
                         self.state.start_draining();
                     }
-                    // No more can have been in flight, so the client ignores the first GOAWAY.
+                    // More requests cannot have been in flight, so the client is ignoring the first GOAWAY.
                     Some(excess) if excess >= self.limits.streams => {
                         final_goaway_sent = true;
                         send_goaway(&mut control, self.next_stream_id);
@@ -154,12 +154,12 @@ impl Session {
                     self.state.start_draining();
                 }
                 Event::Expired(Expiry::Deadline) if !is_closing => {
-                    // What was on its way has come by now.
+                    // Requests that were in flight at the first GOAWAY have arrived by now.
                     (final_goaway_sent, is_closing) = (true, true);
                     send_goaway(&mut control, self.next_stream_id);
                     let ConnectionState { worker, streams, .. } = &self.state;
-                    // Clients discard what they have acknowledged and not read when the connection closes, so one that
-                    // may still be reading gets time to close first (RFC 9114 §5.2).
+                    // Clients discard acknowledged but unread data when the connection closes, so a client that may
+                    // still be reading gets time to close first (RFC 9114 §5.2).
                     let wait = self.read_estimate.time_left(worker).max(FINAL_GOAWAY_WAIT);
                     worker.clock.set(&streams.timer, worker.clock.after(wait));
                 }
@@ -172,8 +172,8 @@ impl Session {
         }
     }
 
-    /// Says what this side can take. Nothing but the size of a request's fields differs from the defaults: no table, no
-    /// pushes, and none of the extensions that turn a request into something else.
+    /// Opens the control stream and sends SETTINGS. Only SETTINGS_MAX_FIELD_SECTION_SIZE differs from the defaults:
+    /// there is no dynamic table, no server push and no extended CONNECT.
     async fn open_control_stream(&self) -> Result<SendStream, ConnectionError> {
         const MAX_FIELD_SECTION_SIZE: u64 = 6;
         let mut settings = Vec::new();
@@ -191,7 +191,7 @@ impl Session {
     /// Waits for the next event.
     async fn next_event(&mut self) -> Event {
         let Session { quic, state, .. } = self;
-        // Nothing is lost when these are dropped: a stream stays in the queue until it is returned.
+        // Both futures are cancel-safe: a stream stays in the accept queue until it is returned.
         let (mut request, mut uni) = (pin!(quic.accept_bi()), pin!(quic.accept_uni()));
         poll_fn(|cx| {
             match request.as_mut().poll(cx) {
@@ -213,7 +213,7 @@ impl Session {
         .await
     }
 
-    /// Answers a request in a task of its own. Returns the result of [`ConnectionState::count_request`].
+    /// Spawns a task that handles a new request. Returns the result of [`ConnectionState::count_request`].
     fn spawn_request(&mut self, send: SendStream, recv: RecvStream) -> Option<u32> {
         let ConnectionState { worker, listener, client_info, streams, .. } = &self.state;
         let header_list_max = usize::try_from(self.limits.header_list_bytes).unwrap_or(usize::MAX);
@@ -246,17 +246,17 @@ impl Session {
     }
 }
 
-/// Requests that a client has cancelled. A flood of them costs the proxy more than the client.
+/// Counts the requests that a client has cancelled. A flood of them costs the proxy more than the client.
 #[derive(Default)]
 struct CancelCounter {
-    /// When the counting began, in milliseconds.
+    /// Start of the current window, in milliseconds.
     window_start: Cell<u64>,
     count: Cell<u32>,
 }
 
 impl CancelCounter {
-    /// Counts a cancelled request. Returns whether there were more than `max` within [`CANCEL_WINDOW_MILLIS`]. `earned`:
-    /// requests that ended well, each of which makes up for one.
+    /// Counts a cancelled request, and returns whether there were more than `max` within [`CANCEL_WINDOW_MILLIS`].
+    /// `credit` is the number of requests that ended normally; each offsets one cancellation.
     fn is_flood(&self, now: u64, max: u32, credit: &Cell<u32>) -> bool {
         let free = credit.get().min(max);
         if free > 0 {
@@ -272,19 +272,19 @@ impl CancelCounter {
     }
 }
 
-/// What a request needs when it ends.
+/// The connection state that a request task updates when its request ends.
 struct RequestTracker {
     quic: Quic,
     cancellations: Rc<CancelCounter>,
     read_estimate: Rc<ReadEstimate>,
-    /// How many requests the client may cancel.
+    /// Maximum number of requests that the client may cancel per window.
     cancellations_max: u32,
     stream_guard: StreamGuard,
 }
 
 impl RequestTracker {
-    /// Notes how a request has ended, and closes the connection of a client that keeps cancelling requests
-    /// before their responses begin.
+    /// Records how a request has ended, and closes the connection of a client that keeps cancelling requests before
+    /// their responses start.
     fn record_end(&self, worker: &Worker, index: u32, has_responded: bool) {
         let (streams, now) = (&self.stream_guard.0, worker.clock.now());
         if has_responded || streams.is_old(index, now) {
@@ -296,13 +296,13 @@ impl RequestTracker {
     }
 }
 
-/// Reads one request and answers it.
-#[expect(clippy::manual_async_fn, reason = "that has room for its arguments twice")]
+/// Reads one request and handles it.
+#[expect(clippy::manual_async_fn, reason = "an async fn stores its arguments twice")]
 fn handle_request(mut connection: Connection<StreamIo>, tracker: RequestTracker) -> impl Future<Output = ()> {
     async move {
         let mut buffers = connection.worker.request_buffers.take();
         let index = connection.io.index();
-        // On the heap, so that its room is free again while the request is answered.
+        // Boxed, so that its memory is freed before the request is handled.
         let read = Box::pin(read_head(&mut connection, &mut buffers.request)).await;
         let keep_alive = match read {
             Ok(()) => serve_request(&mut connection, &mut buffers).await,
@@ -323,7 +323,7 @@ fn handle_request(mut connection: Connection<StreamIo>, tracker: RequestTracker)
     }
 }
 
-/// Reads the head of a request. `Err`: there is none that can be answered as usual.
+/// Reads the head of a request. If there is no valid head, the error says how to end the stream.
 async fn read_head(connection: &mut Connection<StreamIo>, request: &mut Head) -> Result<(), KeepAlive> {
     let until = connection.header_deadline();
     let worker = Rc::clone(&connection.worker);
@@ -353,7 +353,7 @@ async fn read_head(connection: &mut Connection<StreamIo>, request: &mut Head) ->
         Err(Expiry::Deadline) => return Err(KeepAlive::Close(connection.on_header_timeout())),
     };
     match malformed {
-        // RFC 9114 §4.1.2: a malformed request is an error of its stream.
+        // RFC 9114 §4.1.2: a malformed request is a stream error.
         MalformedHead::Syntax | MalformedHead::BareLineFeed | MalformedHead::TooManyEmptyLines => {
             limits.framing.inc();
             connection.io.reject(error_code::MESSAGE_ERROR);
@@ -368,7 +368,7 @@ async fn read_head(connection: &mut Connection<StreamIo>, request: &mut Head) ->
     }
 }
 
-/// Tells the client that requests from this number on are not answered on the connection.
+/// Sends a GOAWAY: requests with this stream ID or a higher one will not be processed.
 fn send_goaway(control: &mut SendStream, stream_id: u64) {
     let (mut payload, mut frame) = (Vec::new(), Vec::new());
     frames::write_varint(stream_id, &mut payload);
@@ -378,8 +378,8 @@ fn send_goaway(control: &mut SendStream, stream_id: u64) {
     try_write(control, &frame);
 }
 
-/// Writes a few bytes to a stream that has room for them, because little else goes there. A client that gives it no room
-/// does not hear them.
+/// Writes a few bytes to the control stream without waiting. They normally fit, because little else is sent there. They
+/// are dropped if the client grants no flow-control credit.
 fn try_write(stream: &mut SendStream, bytes: &[u8]) {
     let _written = pin!(stream.write(bytes)).poll(&mut Context::from_waker(Waker::noop()));
 }
@@ -412,9 +412,9 @@ mod tests {
     fn cancellations_beyond_the_credit_and_the_limit_are_a_flood() {
         let (cancellations, credit) = (CancelCounter::default(), Cell::new(5));
         let count = |now| cancellations.is_flood(now, 3, &credit);
-        // Only as many as may be cancelled are made up for.
+        // The credit is capped at the limit on cancellations.
         assert_eq!([(); 7].map(|()| count(1)), [false, false, false, false, false, false, true]);
         assert!(count(CANCEL_WINDOW_MILLIS - 1));
-        assert!(!count(CANCEL_WINDOW_MILLIS + 1), "a new count begins");
+        assert!(!count(CANCEL_WINDOW_MILLIS + 1), "a new window starts");
     }
 }

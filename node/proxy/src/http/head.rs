@@ -1,8 +1,8 @@
-//! The head of a message: its bytes as they came, and where in them each field is.
+//! The head of an HTTP message (start line and headers): its bytes as received, with an index of the headers.
 //!
-//! Requests and responses share one form. Reading checks the syntax of RFC 9112 strictly and notes what the framing
-//! rules need to know; `headers` decides what follows from that. Fields keep their order, their case and their bytes;
-//! an added field goes to the end. Pure.
+//! Requests and responses use the same type. Parsing checks the syntax of RFC 9112 strictly and records what the
+//! framing rules need; `headers` applies those rules. Headers keep their order, case and bytes; added headers are
+//! appended. Pure.
 
 use std::{borrow::Cow, mem::MaybeUninit};
 
@@ -20,38 +20,38 @@ pub(crate) mod header_list;
 pub(crate) mod protected;
 pub(crate) mod response;
 
-/// Longest request line, in bytes. RFC 9112 §3 asks for at least 8,000.
+/// Maximum length of a request line, in bytes. RFC 9112 §3 recommends at least 8,000.
 pub(crate) const REQUEST_LINE_MAX: usize = 16 * 1024;
-/// Most fields in one head.
+/// Maximum number of headers in one head.
 pub(crate) const HEADER_COUNT_MAX: usize = 100;
 /// How many empty lines before a request are ignored (RFC 9112 §2.2).
 const EMPTY_LINES_MAX: usize = 2;
 
-/// The bytes allowed in a request target. Besides what RFC 3986 §2 allows, that is everything that cannot be
-/// taken for the end of the target: browsers leave `` ` ``, `{`, `|` and `}` in a query as they are (URL Standard,
-/// "query percent-encode set"), and other clients also send `"`, `<`, `>`, `[`, `\`, `]`, `^` and bytes of UTF-8.
-/// Refused are control characters, spaces, and `#`, which some readers drop with everything behind it.
+/// The bytes allowed in a request target. Besides what RFC 3986 §2 allows, that is everything that cannot be mistaken
+/// for the end of the target: browsers leave `` ` ``, `{`, `|` and `}` unescaped in a query (URL Standard, "query
+/// percent-encode set"), and other clients also send `"`, `<`, `>`, `[`, `\`, `]`, `^` and raw UTF-8. Control
+/// characters, spaces and `#` are rejected; some parsers drop `#` and everything after it.
 static TARGET_CHARS: ByteSet = ByteSet::range(b'!'..=0xff).without(b"#\x7f");
 
-/// Why a head was refused.
+/// Why a message head was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MalformedHead {
     Syntax,
-    /// A line ends with LF alone; other readers may not take that for the end of the line (RFC 9112 §2.2).
+    /// A line ends with a bare LF, which other parsers may not treat as a line ending (RFC 9112 §2.2).
     BareLineFeed,
     /// More than [`EMPTY_LINES_MAX`] empty lines before the request.
     TooManyEmptyLines,
-    /// The target has characters that no address can have, or a fragment, which some readers drop and some keep.
+    /// The request target has characters that no URI may contain, or a fragment, which parsers handle inconsistently.
     InvalidTarget,
-    /// The request line is too long.
+    /// The request line exceeds its size limit.
     RequestLineTooLong,
-    /// The head as a whole is too long.
+    /// The head as a whole exceeds its size limit.
     HeadTooLarge,
-    /// There are too many fields.
+    /// The number of headers exceeds its limit.
     TooManyHeaders,
 }
 
-/// The kind of a header field, for those that mean something to a gateway.
+/// Identifies the headers that a proxy must treat specially. All other headers are `Other`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum KnownHeader {
@@ -69,7 +69,7 @@ pub(crate) enum KnownHeader {
     Http2Settings,
     Expect,
     Date,
-    /// Any field whose name begins with `X-Forwarded-`.
+    /// Any header whose name starts with `X-Forwarded-`.
     XForwarded,
     Forwarded,
     XRealIp,
@@ -78,8 +78,8 @@ pub(crate) enum KnownHeader {
 }
 
 impl KnownHeader {
-    /// Whether the field is about a connection of HTTP/1.1. HTTP/2 and HTTP/3 have other means for what it says, and a message
-    /// with it is malformed there (RFC 9113 §8.2.2, RFC 9114 §4.2).
+    /// Whether the header is specific to an HTTP/1.1 connection. It makes an HTTP/2 or HTTP/3 message malformed (RFC
+    /// 9113 §8.2.2, RFC 9114 §4.2).
     pub(crate) fn is_connection_specific(self) -> bool {
         match self {
             KnownHeader::Connection
@@ -103,8 +103,8 @@ impl KnownHeader {
         }
     }
 
-    /// Whether routes, layers and filters may add and remove the header `name`, which has this tag. The others concern
-    /// one connection, or decide where a message ends or whom it is for (RFC 9110 §7.6.1, RFC 9112 §6).
+    /// Whether routes, layers and filters may add and remove the header `name`, which is of this kind. Hop-by-hop
+    /// headers and those that determine framing or the host are not editable (RFC 9110 §7.6.1, RFC 9112 §6).
     pub(crate) fn is_editable(self, name: &[u8]) -> bool {
         match self {
             KnownHeader::Other => !name.eq_ignore_ascii_case(b"trailer"),
@@ -129,33 +129,33 @@ impl KnownHeader {
     }
 }
 
-/// Facts about framing and the connection, taken from the fields as the message came.
+/// Framing and connection information, collected from the headers as received.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct FramingInfo {
-    /// The kinds of fields in the head, one bit per [`KnownHeader`].
+    /// The kinds of headers in the head, one bit per [`KnownHeader`].
     present: u32,
-    /// How many `Host` fields there are.
+    /// Number of `Host` headers.
     pub(crate) host_count: u8,
-    /// How many `Content-Length` fields there are.
+    /// Number of `Content-Length` headers.
     pub(crate) content_length_count: u8,
-    /// The value of `Content-Length`; `None` if it is not one number.
+    /// The value of `Content-Length`; `None` if it is absent or not a single number.
     pub(crate) content_length: Option<u64>,
-    /// How many `Transfer-Encoding` fields there are.
+    /// Number of `Transfer-Encoding` headers.
     pub(crate) transfer_encoding_count: u8,
     /// Whether the last `Transfer-Encoding` is exactly `chunked`.
     pub(crate) is_chunked: bool,
     pub(crate) options: ConnectionOptions,
-    /// Whether a body follows in HTTP/2 frames, which say themselves where it ends.
+    /// Whether a body follows in HTTP/2 or HTTP/3 frames, so that the stream marks its end.
     pub(crate) has_framed_body: bool,
 }
 
-/// The options in the `Connection` fields.
+/// The options listed in the `Connection` headers.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ConnectionOptions {
     pub(crate) close: bool,
     pub(crate) keep_alive: bool,
     pub(crate) upgrade: bool,
-    /// Names another field, one that a gateway would not remove anyway.
+    /// Whether `Connection` lists another header, which a proxy would not remove otherwise.
     pub(crate) lists_headers: bool,
 }
 
@@ -166,29 +166,29 @@ struct Span {
     end: u32,
 }
 
-/// Where a field stands in [`Head::bytes`].
+/// The position of a header in [`Head::bytes`].
 #[derive(Clone, Copy, Debug)]
 struct HeaderSlot {
     name: Span,
     value: Span,
     kind: KnownHeader,
-    /// Whether the field stands there as `Name: value CR LF`, and can be copied as it is.
+    /// Whether the header is stored as `Name: value CR LF`, and can be copied verbatim.
     is_canonical: bool,
 }
 
-/// One field line.
+/// One header, borrowed from its head.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HeaderField<'a> {
     pub(crate) kind: KnownHeader,
     pub(crate) name: &'a [u8],
-    /// The value without the white space around it.
+    /// The value without surrounding whitespace.
     pub(crate) value: &'a [u8],
 }
 
-/// The head of a request or a response. Can be used again for the next message.
+/// The start line and headers of a request or a response. Can be reused for the next message.
 #[derive(Clone, Default)]
 pub(crate) struct Head {
-    /// The head as it was read, and behind it whatever was added.
+    /// The head as received, followed by everything that was added later.
     bytes: Vec<u8>,
     slots: Vec<HeaderSlot>,
     /// The method of a request; empty for a response.
@@ -219,8 +219,7 @@ impl Recycle for Head {
 }
 
 impl Head {
-    /// Reads the request head at the front of `bytes`. Returns its length in bytes, or `None` if it is not complete
-    /// yet.
+    /// Parses the request head at the start of `bytes`. Returns its length in bytes, or `None` if it is incomplete.
     pub(crate) fn parse_request(&mut self, bytes: &[u8], max: usize) -> Result<Option<usize>, MalformedHead> {
         let Some(skipped) = leading_empty_lines(bytes)? else { return Ok(None) };
         let message = &bytes[skipped..];
@@ -231,8 +230,8 @@ impl Head {
             Ok(Status::Partial) => return check_partial(message, max),
             Err(error) => return Err(classify_error(error, message)),
         };
-        let method = request.method.expect("a whole request has a method");
-        let target = request.path.expect("a whole request has a target").as_bytes();
+        let method = request.method.expect("a complete request has a method");
+        let target = request.path.expect("a complete request has a target").as_bytes();
         // 10: two spaces and `HTTP/1.1`.
         if method.len() + target.len() + 10 > REQUEST_LINE_MAX {
             return Err(MalformedHead::RequestLineTooLong);
@@ -251,7 +250,7 @@ impl Head {
         Ok(Some(skipped + used))
     }
 
-    /// Checks a request against the app's own limits, which are narrower than those for every request.
+    /// Checks a request against the app's own limits, which are stricter than the global ones.
     pub(crate) fn check_size(&self, line_bytes_max: u16, headers_max: u8) -> Result<(), MalformedHead> {
         // 10: two spaces and `HTTP/1.1`.
         if self.slice(self.method).len() + self.slice(self.target).len() + 10 > usize::from(line_bytes_max) {
@@ -266,12 +265,12 @@ impl Head {
 
     /// The path and query of a request, or `*`.
     pub(crate) fn path_and_query(&self) -> &str {
-        std::str::from_utf8(self.slice(self.path)).expect("checked when it was read")
+        std::str::from_utf8(self.slice(self.path)).expect("the path was validated as UTF-8")
     }
 
-    /// The path of a request without the query, as routes compare it.
+    /// The path of a request without the query, as used for route matching.
     pub(crate) fn path(&self) -> &str {
-        std::str::from_utf8(self.path_bytes()).expect("checked when it was read")
+        std::str::from_utf8(self.path_bytes()).expect("the path was validated as UTF-8")
     }
 
     /// Like [`Head::path_and_query`], without the cost of validating UTF-8 again.
@@ -319,7 +318,7 @@ impl Head {
         self.reason = Span::default();
     }
 
-    /// Replaces the first `skip` bytes of the path by `add`. A `/` is put between them where the rest does not begin
+    /// Replaces the first `skip` bytes of the path with `add`. A `/` is inserted after `add` if the rest does not start
     /// with one.
     pub(crate) fn replace_path(&mut self, skip: usize, add: &str) {
         let rest = self.path.start as usize + skip..self.path.end as usize;
@@ -332,13 +331,13 @@ impl Head {
         self.path = span(begin, self.bytes.len());
     }
 
-    /// The host in the request's target, if the target is in absolute form, or in authority form and
+    /// The host in the request target, if the target is in absolute form, or in authority form and
     /// [`Head::parse_authority_form`] was called.
     pub(crate) fn authority(&self) -> Option<&[u8]> {
         self.authority.map(|authority| self.slice(authority))
     }
 
-    /// Reads the whole target as a host and port, as CONNECT has it (RFC 9112 §3.2.3).
+    /// Treats the whole target as a host and port, as in a CONNECT request (RFC 9112 §3.2.3).
     pub(crate) fn parse_authority_form(&mut self) {
         self.authority = Some(self.target);
     }
@@ -355,12 +354,12 @@ impl Head {
         &self.framing
     }
 
-    /// Whether the head has, or had when it was read, a field of this kind.
+    /// Whether the head has a header of this kind, or had one that was since removed.
     pub(crate) fn has(&self, kind: KnownHeader) -> bool {
         self.framing.present & kind.bit() != 0
     }
 
-    /// The values of all headers with this name, in any case.
+    /// Returns the values of all headers with this name, compared case-insensitively.
     pub(crate) fn get_all_named<'a>(&'a self, name: &[u8]) -> impl Iterator<Item = &'a [u8]> {
         self.slots.iter().filter(|slot| slot.is_named(&self.bytes, name)).map(|slot| self.slice(slot.value))
     }
@@ -373,22 +372,22 @@ impl Head {
         })
     }
 
-    /// The values of all fields of this kind.
+    /// Returns the values of all headers of this kind.
     pub(crate) fn get_all(&self, kind: KnownHeader) -> impl DoubleEndedIterator<Item = &[u8]> {
         self.slots.iter().filter(move |slot| slot.kind == kind).map(|slot| self.slice(slot.value))
     }
 
-    /// The members of a list field, over all its lines (RFC 9110 §5.6.1).
+    /// Returns the elements of a comma-separated header, across all its lines (RFC 9110 §5.6.1).
     pub(crate) fn tokens(&self, kind: KnownHeader) -> impl Iterator<Item = &[u8]> {
         self.get_all(kind).flat_map(tokens)
     }
 
-    /// The value of the first field of this kind. Costs next to nothing where there is none.
+    /// Returns the value of the first header of this kind. Very cheap if there is none.
     pub(crate) fn get(&self, kind: KnownHeader) -> Option<&[u8]> {
         if self.has(kind) { self.get_all(kind).next() } else { None }
     }
 
-    /// Removes every field for which `keep` returns false.
+    /// Removes every header for which `keep` returns false.
     pub(crate) fn retain(&mut self, keep: impl Fn(HeaderField<'_>) -> bool) {
         let Head { bytes, slots, .. } = self;
         retain_slots(slots, |slot| {
@@ -400,13 +399,14 @@ impl Head {
         });
     }
 
-    /// Removes all headers with this name, in any case. Unlike [`Head::remove`], this does not protect the name.
+    /// Removes all headers with this name, compared case-insensitively. Unlike [`Head::remove`], this does not protect
+    /// the name.
     pub(crate) fn remove_named(&mut self, name: &[u8]) {
         let Head { bytes, slots, .. } = self;
         retain_slots(slots, |slot| !slot.is_named(bytes, name));
     }
 
-    /// Adds a field behind all others. `value`: the parts of its value, joined without anything between them.
+    /// Appends a header whose value is the concatenation of the parts in `value`.
     pub(crate) fn add(&mut self, name: &str, value: &[&[u8]]) {
         let start = self.bytes.len();
         self.bytes.extend_from_slice(name.as_bytes());
@@ -427,22 +427,22 @@ impl Head {
         self.slots.push(slot);
     }
 
-    /// Adds a field with the value of the first field of kind `of`. False if there is no such field.
+    /// Appends a header with the value of the first header of kind `of`. Returns false if there is no such header.
     pub(crate) fn add_copy(&mut self, name: &str, of: KnownHeader) -> bool {
         let Some(slot) = self.slots.iter().find(|slot| slot.kind == of) else { return false };
         let value = slot.value.start as usize..slot.value.end as usize;
         self.add(name, &[]);
-        // The line end that `add` has written goes behind the value.
+        // Move the CRLF that `add` has written to the end of the value.
         self.bytes.truncate(self.bytes.len() - 2);
         self.bytes.extend_from_within(value);
         let end = self.bytes.len();
         self.bytes.extend_from_slice(b"\r\n");
-        let added = self.slots.last_mut().expect("it has just been added");
+        let added = self.slots.last_mut().expect("a header was just added");
         added.value = span(added.value.start as usize, end);
         true
     }
 
-    /// Makes the host in the request's target the value of `Host` (RFC 9112 §3.2.2).
+    /// Sets `Host` to the authority of the request target, if it has one (RFC 9112 §3.2.2).
     pub(crate) fn set_host_from_authority(&mut self) {
         let Some(authority) = self.authority else { return };
         if !self.slots.iter().any(|slot| slot.kind == KnownHeader::Host) {
@@ -462,8 +462,8 @@ impl Head {
         out.extend_from_slice(b" HTTP/1.1\r\n");
     }
 
-    /// Writes a line such as `HTTP/1.1 200 OK`, also for a client of HTTP/1.0: the version is that of the sender (RFC
-    /// 9110 §2.5).
+    /// Writes a line such as `HTTP/1.1 200 OK`, even for an HTTP/1.0 client: a sender states its own version (RFC 9110
+    /// §2.5).
     pub(crate) fn write_status_line(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(b"HTTP/1.1 ");
         write_status(self.status, out);
@@ -472,7 +472,7 @@ impl Head {
         out.extend_from_slice(b"\r\n");
     }
 
-    /// Writes the field lines. Neighbouring fields that need no change are copied in one go.
+    /// Writes the header lines. Adjacent headers that need no change are copied together.
     pub(crate) fn write_headers(&self, out: &mut Vec<u8>) {
         let mut run = 0..0;
         for slot in &self.slots {
@@ -494,15 +494,15 @@ impl Head {
         out.extend_from_slice(&self.bytes[run]);
     }
 
-    /// Begins a new message with a copy of `bytes`.
+    /// Resets the head for a new message, starting with a copy of `bytes`.
     fn reset(&mut self, bytes: &[u8], is_http10: bool) {
         self.recycle();
         self.bytes.extend_from_slice(bytes);
         self.is_http10 = is_http10;
     }
 
-    /// Takes a target in absolute form apart (RFC 9112 §3.2.2). A target that is neither that nor a path is left for
-    /// `headers` to judge.
+    /// Splits an absolute-form target into authority and path (RFC 9112 §3.2.2). A target in neither absolute form nor
+    /// origin form is left for `headers` to validate.
     fn parse_target(&mut self) -> Result<(), MalformedHead> {
         self.path = self.target;
         let target = self.slice(self.target);
@@ -535,7 +535,8 @@ impl Head {
         Ok(())
     }
 
-    /// Notes the fields of a request of `used` bytes. `line`: where the end of the request line should be.
+    /// Indexes the headers of a request head of `used` bytes, and rejects bare LFs. `line` is the expected end offset
+    /// of the request line.
     fn index_headers(
         &mut self,
         message: &[u8],
@@ -584,7 +585,8 @@ impl Span {
 }
 
 impl HeaderSlot {
-    /// Whether the header has this name, in any case. The length rules out most headers without reading `bytes`.
+    /// Whether the header has this name, compared case-insensitively. The length rules out most headers without reading
+    /// `bytes`.
     #[inline]
     fn is_named(&self, bytes: &[u8], name: &[u8]) -> bool {
         self.name.len() == name.len() && slice(bytes, self.name).eq_ignore_ascii_case(name)
@@ -643,12 +645,12 @@ impl ConnectionOptions {
     }
 }
 
-/// The members of one line of a list field.
+/// Returns the non-empty elements of a comma-separated header value.
 pub(crate) fn tokens(line: &[u8]) -> impl Iterator<Item = &[u8]> {
     line.split(|&byte| byte == b',').map(<[u8]>::trim_ascii).filter(|token| !token.is_empty())
 }
 
-/// The kind of a field with this name, in any case.
+/// Classifies a header by its name, case-insensitively.
 pub(crate) fn header_kind(name: &[u8]) -> KnownHeader {
     match name.len() {
         2 if has_prefix(name, b"te") => KnownHeader::Te,
@@ -673,8 +675,8 @@ pub(crate) fn header_kind(name: &[u8]) -> KnownHeader {
     }
 }
 
-/// Whether `name` begins with `prefix`, in any case. `prefix` is a literal of lower-case letters, digits and `-`, so
-/// that inlining leaves one comparison with a constant for every eight bytes.
+/// Whether `name` starts with `prefix`, compared case-insensitively. `prefix` is a literal of lower-case letters,
+/// digits and `-`, so that inlining leaves one comparison with a constant for every eight bytes.
 #[inline(always)]
 fn has_prefix(name: &[u8], prefix: &[u8]) -> bool {
     let word = |bytes: &[u8]| {
@@ -707,20 +709,20 @@ fn retain_slots(slots: &mut Vec<HeaderSlot>, keep: impl Fn(&HeaderSlot) -> bool)
     slots.truncate(kept);
 }
 
-/// Rejects a head with DEL in it, which not every parser counts among the control characters (RFC 9110 §5.5).
+/// Rejects a head that contains DEL, which not every parser treats as a control character (RFC 9110 §5.5).
 fn check_no_del(head: &[u8]) -> Result<(), MalformedHead> {
     if memchr(0x7f, head).is_some() { Err(MalformedHead::Syntax) } else { Ok(()) }
 }
 
-/// Writes a status as three digits; a status line has no other form.
+/// Writes a status code as three digits, the only form that a status line allows.
 pub(crate) fn write_status(status: u16, out: &mut Vec<u8>) {
-    let digit = |value: u16| b'0' + u8::try_from(value % 10).expect("a digit is small");
+    let digit = |value: u16| b'0' + u8::try_from(value % 10).expect("a digit fits in u8");
     out.extend_from_slice(&[digit(status / 100), digit(status / 10), digit(status)]);
 }
 
-/// Parses the value of `Content-Length`: digits only, unlike `u64::from_str`, which takes a `+` too. Numbers above 63
-/// bits are refused, because RFC 9110 §8.6 warns of overflows: many readers count the bytes of a body with a sign, and
-/// would see a negative number.
+/// Parses the value of `Content-Length`: digits only, unlike `u64::from_str`, which also accepts a `+`. Values above 63
+/// bits are rejected, because RFC 9110 §8.6 warns of overflows: many implementations use a signed integer and would
+/// read a negative length.
 fn parse_content_length(value: &[u8]) -> Option<u64> {
     if value.is_empty() {
         return None;
@@ -732,7 +734,7 @@ fn parse_content_length(value: &[u8]) -> Option<u64> {
     u64::try_from(number).ok()
 }
 
-/// Counts the bytes of empty lines in front of a request. `None`: no other line has come yet.
+/// Returns the length in bytes of the empty lines before a request, or `None` if no other line has started yet.
 fn leading_empty_lines(bytes: &[u8]) -> Result<Option<usize>, MalformedHead> {
     let mut at = 0;
     loop {
@@ -746,14 +748,14 @@ fn leading_empty_lines(bytes: &[u8]) -> Result<Option<usize>, MalformedHead> {
     }
 }
 
-/// Whether the end of a head may be among the bytes behind the first `scanned` ones.
+/// Whether the bytes after the first `scanned` ones may contain the end of a head.
 pub(crate) fn may_be_complete(bytes: &[u8], scanned: usize) -> bool {
     let from = scanned.saturating_sub(2);
     memchr::memchr_iter(b'\n', &bytes[from..])
         .any(|at| matches!(bytes[..from + at], [.., b'\n'] | [.., b'\n', b'\r']))
 }
 
-/// Refuses an unfinished head that is too long already. `Ok(None)`: more may come.
+/// Rejects an incomplete head that is already too long. Returns `Ok(None)` if more bytes may follow.
 pub(crate) fn check_partial(message: &[u8], max: usize) -> Result<Option<usize>, MalformedHead> {
     let line = memchr(b'\n', &message[..message.len().min(REQUEST_LINE_MAX)]);
     if line.is_none() && message.len() >= REQUEST_LINE_MAX {
@@ -766,15 +768,15 @@ fn classify_error(error: httparse::Error, message: &[u8]) -> MalformedHead {
     if matches!(error, httparse::Error::TooManyHeaders) {
         return MalformedHead::TooManyHeaders;
     }
-    // This decides only what is reported and counted: the connection ends in any case.
+    // This affects only logs and metrics: the connection is closed in either case.
     match memchr(b'\n', message) {
         Some(end) if end == 0 || message[end - 1] != b'\r' => MalformedHead::BareLineFeed,
         Some(_) | None => MalformedHead::Syntax,
     }
 }
 
-/// Percent-encodes the characters of a target that strict readers refuse: the `http` crate, and many endpoints that
-/// are asked in HTTP/2.
+/// Percent-encodes the characters of a request target that strict parsers reject, such as the `http` crate and many
+/// HTTP/2 servers.
 pub(crate) fn escape_target(target: &str) -> Cow<'_, str> {
     let needs_escape = |byte: &u8| matches!(byte, b'"' | b'<' | b'>' | b'`');
     if !target.as_bytes().iter().any(needs_escape) {

@@ -1,10 +1,10 @@
-//! Rules for forwarded messages: what is refused, and which fields are removed and added on the way.
+//! Validates forwarded messages, and removes and adds the headers that a proxy is responsible for.
 //!
-//! The rules are those of RFC 9110 and RFC 9112 for a gateway; each one names its section. The syntax of messages is
-//! checked in `head`. Pure.
+//! The rules are those of RFC 9110 and RFC 9112 for a gateway; each one names its section. Message syntax is checked in
+//! `head`. Pure.
 //!
-//! What a request says about its origin is replaced by what the proxy saw itself, unless a trusted proxy has sent it:
-//! see [`forwarded`].
+//! The forwarding headers of a request are replaced with what this proxy observed, unless the request came from a
+//! trusted proxy: see [`forwarded`].
 
 use http::Method;
 
@@ -22,45 +22,44 @@ pub(crate) mod loop_detection;
 pub(crate) use client_info::ClientInfo;
 use forwarded::ForwardedHeaders;
 
-/// Why a request is refused before any of it is forwarded. [`BadRequest::Connect`] is answered with 501, all others
-/// with 400.
+/// Why a request is rejected before any of it is forwarded. [`BadRequest::Connect`] results in a 501, all others in a 400.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum BadRequest {
-    #[error("CONNECT is for forward proxies")]
+    #[error("CONNECT is not supported")]
     Connect,
-    #[error("the target of CONNECT is not host:port")]
+    #[error("CONNECT target is not host:port")]
     ConnectTarget,
-    #[error("the Host field is not that of the target of CONNECT")]
+    #[error("Host header does not match the CONNECT target")]
     ConnectHost,
-    #[error("CONNECT with a length or an encoding")]
+    #[error("CONNECT request must not have Content-Length or Transfer-Encoding")]
     ConnectBody,
-    #[error("the method is not one")]
+    #[error("invalid request method")]
     Method,
-    #[error("the request target is neither a path nor an http address")]
+    #[error("request target is neither a path nor an http(s) URL")]
     Target,
-    #[error("no Host field")]
+    #[error("missing Host header")]
     MissingHost,
-    #[error("more than one Host field")]
+    #[error("multiple Host headers")]
     MultipleHosts,
-    #[error("the Host field is not a host")]
+    #[error("invalid Host header")]
     Host,
-    #[error("Content-Length together with Transfer-Encoding")]
+    #[error("request has both Content-Length and Transfer-Encoding")]
     LengthAndEncoding,
-    #[error("Content-Length is not one number below 2^63")]
+    #[error("invalid Content-Length: expected a single number below 2^63")]
     Length,
-    #[error("Transfer-Encoding other than `chunked`")]
+    #[error("unsupported Transfer-Encoding: expected `chunked`")]
     Encoding,
-    #[error("Transfer-Encoding in HTTP/1.0")]
+    #[error("Transfer-Encoding is not allowed in HTTP/1.0")]
     EncodingInHttp10,
-    #[error("TRACE with a body")]
+    #[error("TRACE request must not have a body")]
     TraceBody,
     #[error(
-        "the path is ambiguous: servers read its encoded slashes, backslashes or parameters in different ways"
+        "the path is ambiguous: servers interpret its encoded slashes, backslashes or parameters differently"
     )]
     AmbiguousPath,
-    #[error("the path leaves the prefix of its route")]
+    #[error("the path escapes the prefix of its route")]
     PathEscapesPrefix,
-    #[error("more than one header with credentials")]
+    #[error("multiple headers with credentials")]
     RepeatedCredentials,
 }
 
@@ -89,8 +88,8 @@ impl BadRequest {
     }
 }
 
-/// Refuses requests that two HTTP implementations could read differently (RFC 9112 §3.2, §6.1-§6.3, §11.2). Returns how
-/// the body is framed. CONNECT is refused here; where a route takes it, [`check_connect`] decides.
+/// Rejects requests that two HTTP implementations could parse differently (RFC 9112 §3.2, §6.1-§6.3, §11.2). Returns
+/// the body framing. Always rejects CONNECT; if a route accepts CONNECT, use [`check_connect`].
 pub(crate) fn check_request(head: &Head, method: &Method) -> Result<Framing, BadRequest> {
     if *method == Method::CONNECT {
         return Err(BadRequest::Connect);
@@ -105,10 +104,10 @@ pub(crate) fn check_request(head: &Head, method: &Method) -> Result<Framing, Bad
     Ok(body)
 }
 
-/// Checks a CONNECT (RFC 9110 §9.3.6, RFC 9112 §3.2.3), which has no body and does not exist in HTTP/1.0.
+/// Validates a CONNECT request (RFC 9110 §9.3.6, RFC 9112 §3.2.3), which has no body and does not exist in HTTP/1.0.
 ///
-/// `Host` must be the target, with or without its port. The choice of an app and of a route then does not depend on
-/// which of the two is read.
+/// `Host` must equal the request target, with or without its port, so that app and route selection do not depend on
+/// which of the two is used.
 pub(crate) fn check_connect(head: &Head) -> Result<(), BadRequest> {
     if head.is_http10() {
         return Err(BadRequest::Connect);
@@ -154,7 +153,7 @@ fn check_host(head: &Head) -> Result<(), BadRequest> {
     }
 }
 
-/// How the body is framed. Refuses every framing that two readers could understand differently.
+/// Returns the framing of a request body. Rejects any framing that two parsers could interpret differently.
 fn check_framing(framing: &FramingInfo, is_http10: bool) -> Result<Framing, BadRequest> {
     match (framing.transfer_encoding_count, framing.content_length_count) {
         (0, 0) if framing.has_framed_body => Ok(Framing::UntilClose),
@@ -168,8 +167,8 @@ fn check_framing(framing: &FramingInfo, is_http10: bool) -> Result<Framing, BadR
     }
 }
 
-/// Whether this is a host with or without a port (RFC 3986 §3.2.2). An empty host is refused (RFC 9110 §4.2.1), and so
-/// is the comma that the RFC allows: two joined `Host` fields would look like that.
+/// Whether `host` is a valid host, with or without a port (RFC 3986 §3.2.2). An empty host is rejected (RFC 9110
+/// §4.2.1), and so is the comma that the RFC allows: it looks like two merged `Host` headers.
 pub(crate) fn is_host(host: &[u8]) -> bool {
     let is_valid_port = |rest: &[u8]| match rest.split_first() {
         None => true,
@@ -186,7 +185,7 @@ pub(crate) fn is_host(host: &[u8]) -> bool {
     end > 0 && is_valid_port(&host[end..])
 }
 
-/// The host that a request is for, as routes compare it. Empty if the request names none.
+/// The request's authority or `Host` header, as used for routing. Empty if it has neither.
 pub(crate) fn host_of(head: &Head) -> &str {
     std::str::from_utf8(host_bytes(head)).unwrap_or_default()
 }
@@ -196,7 +195,7 @@ pub(crate) fn host_bytes(head: &Head) -> &[u8] {
     head.authority().or_else(|| head.get(KnownHeader::Host)).unwrap_or_default()
 }
 
-/// The port that the client reached the host on over https.
+/// The port in the request's host, or the HTTPS default of 443.
 pub(crate) fn https_port_of(head: &Head) -> u16 {
     let host = host_of(head);
     host.rsplit_once(':')
@@ -205,13 +204,14 @@ pub(crate) fn https_port_of(head: &Head) -> u16 {
         .unwrap_or(443)
 }
 
-/// The host that the client asked for. A trusted proxy may have put another one into `Host`.
+/// The host that the client requested: `X-Forwarded-Host` from a trusted proxy, which may have rewritten `Host`, or
+/// else [`host_of`].
 pub(crate) fn original_host<'a>(head: &'a Head, client_info: &ClientInfo) -> &'a str {
     let forwarded_host = forwarded::host(head, client_info).and_then(|host| std::str::from_utf8(host).ok());
     forwarded_host.unwrap_or_else(|| host_of(head))
 }
 
-/// Removes the port and the dot behind a fully qualified name: `example.com:80` -> `example.com`, `[::1]:80` ->
+/// Removes the port and the trailing dot of a fully qualified name: `example.com:80` -> `example.com`, `[::1]:80` ->
 /// `[::1]`.
 pub(crate) fn without_port(host: &str) -> &str {
     let name = match host.bytes().rposition(|byte| !byte.is_ascii_digit()) {
@@ -225,10 +225,10 @@ fn is_bracketed(host: &str) -> bool {
     host.starts_with('[') && host.ends_with(']')
 }
 
-/// Whether the message asks for another protocol than HTTP on this connection or, with status 101, agrees to one.
+/// Whether the message requests a protocol upgrade or, with status 101, accepts one.
 ///
-/// A wish for `h2c` does not count: it would carry requests past all checks. In HTTP/1.0 the field is ignored (RFC 9110
-/// §7.8).
+/// An upgrade to `h2c` does not count: it would smuggle requests past all checks. In HTTP/1.0 the `Upgrade` header is
+/// ignored (RFC 9110 §7.8).
 pub(crate) fn is_upgrade(head: &Head) -> bool {
     head.has(KnownHeader::Upgrade)
         && head.framing().options.upgrade
@@ -246,25 +246,24 @@ pub(crate) fn expects_continue(head: &Head) -> bool {
     head.get(KnownHeader::Expect).is_some_and(|value| value.eq_ignore_ascii_case(b"100-continue"))
 }
 
-/// Facts about a checked request that [`sanitize_request`] needs besides its fields.
+/// Options for [`sanitize_request`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RequestOptions<'a> {
-    /// Whether to keep the request's wish to change the protocol.
+    /// Whether to forward the request's protocol upgrade.
     pub(crate) upgrade: bool,
     pub(crate) body: Framing,
-    /// The value of `Host` for a request in HTTP/1.0 that names no host. It goes on in HTTP/1.1, which needs one.
+    /// The `Host` value for an HTTP/1.0 request that has none. The request is forwarded as HTTP/1.1, which requires one.
     pub(crate) default_host: &'a str,
 }
 
-/// Makes a checked request ready for an endpoint.
+/// Prepares a validated request for forwarding upstream.
 ///
-/// Fields about the client's connection are removed, with those named in `Connection`. The target becomes a path, with
-/// the host in `Host`. `X-Forwarded-*` is set to what the proxy saw, whatever the client claimed; if a trusted proxy
-/// has sent the request, its fields stay and one hop is added.
+/// Hop-by-hop headers are removed, including those listed in `Connection`. The target is converted to origin form, with
+/// the host in `Host`. `X-Forwarded-*` is set to what this proxy observed, whatever the client sent; if the request
+/// came from a trusted proxy, its values are kept and one hop is appended.
 pub(crate) fn sanitize_request(head: &mut Head, client_info: &ClientInfo, options: RequestOptions<'_>) {
     let protocols = if options.upgrade { Some(offered_protocols(head)) } else { None };
-    // RFC 9110 §10.1.4: that the *client* accepts trailers is worth passing on. Transfer codings concern only two
-    // neighbours.
+    // RFC 9110 §10.1.4: `TE: trailers` describes the *client*, so it is forwarded. Transfer codings are hop-by-hop.
     let trailers = head.has(KnownHeader::Te)
         && head.tokens(KnownHeader::Te).any(|token| token.eq_ignore_ascii_case(b"trailers"));
     let has_body = options.body != Framing::Length(0);
@@ -278,9 +277,9 @@ pub(crate) fn sanitize_request(head: &mut Head, client_info: &ClientInfo, option
         | KnownHeader::Host
         | KnownHeader::ContentLength
         | KnownHeader::ClientCert => true,
-        // Without a body there is nothing to continue with, and an endpoint might wait for it.
+        // `Expect` is dropped if there is no body, because the endpoint might wait for one.
         KnownHeader::Expect => has_body,
-        // RFC 9110 §11.7.2: relayed for a login at a target that is a proxy itself.
+        // RFC 9110 §11.7.2: relayed for connection-based authentication at an upstream that is itself a proxy.
         KnownHeader::ProxyAuthorization => connection_auth::is_connection_based(header.value),
         KnownHeader::Connection
         | KnownHeader::KeepAlive
@@ -290,7 +289,7 @@ pub(crate) fn sanitize_request(head: &mut Head, client_info: &ClientInfo, option
         | KnownHeader::TransferEncoding
         | KnownHeader::Upgrade
         | KnownHeader::Http2Settings => false,
-        // With these fields a client could pass for another one at an endpoint that trusts its proxy.
+        // With these headers a client could impersonate another one at an endpoint that trusts its proxy.
         KnownHeader::XForwarded => forwarded_headers.is_some() && forwarded::is_preserved(&header),
         KnownHeader::Forwarded | KnownHeader::XRealIp => false,
     });
@@ -309,7 +308,7 @@ pub(crate) fn sanitize_request(head: &mut Head, client_info: &ClientInfo, option
     if matches!(options.body, Framing::Chunked | Framing::UntilClose) {
         head.add("Transfer-Encoding", &[b"chunked"]);
     }
-    // `TE` and `Upgrade` must be named in `Connection` again (RFC 9110 §7.6.1).
+    // `TE` and `Upgrade` must be listed in `Connection` again (RFC 9110 §7.6.1).
     let connection: &[u8] = match (protocols.is_some(), trailers) {
         (false, false) => return,
         (false, true) => b"te",
@@ -325,43 +324,45 @@ pub(crate) fn sanitize_request(head: &mut Head, client_info: &ClientInfo, option
     }
 }
 
-/// Settings for [`sanitize_response`]: how a response goes out to the client.
+/// Options for [`sanitize_response`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ResponseOptions<'a> {
-    /// Whether `Upgrade` is kept: in the 101 that changes the protocol, and in a 426.
+    /// Whether `Upgrade` is kept: in a 101 that switches protocols, and in a 426.
     pub(crate) upgrade: bool,
-    /// Whether the body goes out in chunks.
+    /// Whether the body is sent with chunked encoding.
     pub(crate) chunked: bool,
-    /// The value of `Connection`; `None`: the field is left out.
+    /// The value of the `Connection` header; `None` omits it.
     pub(crate) connection: Option<&'a str>,
-    /// The value of `Date` if the endpoint has sent none (RFC 9110 §6.6.1). Empty: no `Date` is added, as in an interim
+    /// The value of `Date` if the endpoint sent none (RFC 9110 §6.6.1). If empty, no `Date` is added, as for an interim
     /// response.
     pub(crate) date: &'a [u8],
 }
 
-/// Refuses a response that two readers could take for different ones (RFC 9112 §6.3). Returns how the body is framed.
-/// `bodiless`: the response has no body, whatever its fields say.
+/// Rejects a response with ambiguous framing (RFC 9112 §6.3), and otherwise returns the body framing. `bodiless` means
+/// that the response has no body, regardless of its headers.
 pub(crate) fn check_response(head: &Head, bodiless: bool) -> Result<Framing, &'static str> {
     let framing = head.framing();
     match (framing.transfer_encoding_count, framing.content_length_count) {
         (0, 0) if bodiless => Ok(Framing::Length(0)),
         (0, 0) => Ok(Framing::UntilClose),
-        (0, 1) if framing.content_length.is_none() => Err("the endpoint sent a length that is no number\n"),
+        (0, 1) if framing.content_length.is_none() => Err("the endpoint sent an invalid Content-Length\n"),
         (0, 1) if bodiless => Ok(Framing::Length(0)),
         (0, 1) => Ok(framing.content_length.map_or(Framing::UntilClose, Framing::Length)),
-        (0, _) => Err("the endpoint sent two lengths\n"),
-        (_, lengths) if lengths > 0 && !bodiless => Err("the endpoint sent both a length and an encoding\n"),
+        (0, _) => Err("the endpoint sent conflicting Content-Length headers\n"),
+        (_, lengths) if lengths > 0 && !bodiless => {
+            Err("the endpoint sent both Content-Length and Transfer-Encoding\n")
+        }
         (1, _) if framing.is_chunked => Ok(if bodiless { Framing::Length(0) } else { Framing::Chunked }),
-        (_, _) => Err("the endpoint sent an unknown transfer encoding\n"),
+        (_, _) => Err("the endpoint sent an unsupported Transfer-Encoding\n"),
     }
 }
 
-/// Makes a response ready for the client.
+/// Prepares a response for the client: replaces the hop-by-hop headers, and adds `Date` if it is missing.
 pub(crate) fn sanitize_response(head: &mut Head, options: &ResponseOptions<'_>) {
-    // An endpoint without a clock leaves `Date` out, or empty.
+    // An endpoint without a clock omits `Date`, or leaves it empty.
     let has_date = head.get(KnownHeader::Date).is_some_and(|date| !date.is_empty());
-    // RFC 9112 §6.3: the transfer encoding overrides the length, which must not go on as if it were true.
-    // RFC 9110 §8.6: a 204 has no length, and HTTP/2 clients reject one that is not zero.
+    // RFC 9112 §6.3: `Transfer-Encoding` overrides `Content-Length`, which must then not be forwarded.
+    // RFC 9110 §8.6: a 204 has no `Content-Length`, and HTTP/2 clients reject one that is not zero.
     let has_length = !head.has(KnownHeader::TransferEncoding) && head.status() != 204;
     let hop_by_hop = listed_in_connection(head);
     head.retain(|header| match header.kind {
@@ -398,7 +399,7 @@ pub(crate) fn sanitize_response(head: &mut Head, options: &ResponseOptions<'_>) 
     }
 }
 
-/// Tells the client that it can go on in HTTP/3 (RFC 9114 §3.1.1), for a day. What an endpoint says there stays.
+/// Advertises HTTP/3 in `Alt-Svc` (RFC 9114 §3.1.1), valid for one day, unless the endpoint has set that header.
 pub(crate) fn advertise_http3(head: &mut Head, port: u16) {
     const NAME: &str = "Alt-Svc";
     if !head.iter().any(|header| header.name.eq_ignore_ascii_case(NAME.as_bytes())) {
@@ -406,16 +407,16 @@ pub(crate) fn advertise_http3(head: &mut Head, port: u16) {
     }
 }
 
-/// Whether a field may come as a trailer. Fields that decide about framing, routing or the connection had to be known
-/// before the body (RFC 9110 §6.5.1).
+/// Whether a header is allowed in trailers. Headers that control framing, routing or the connection must precede the
+/// body (RFC 9110 §6.5.1).
 pub(crate) fn is_allowed_in_trailers(header: KnownHeader) -> bool {
     matches!(header, KnownHeader::Other | KnownHeader::Date)
 }
 
-/// The names of fields that `Connection` asks to remove, beyond those that are removed anyway. Nearly always empty, and
-/// then free.
+/// The header names listed in `Connection`, if any of them would not be removed anyway. Nearly always empty, in which
+/// case it does not allocate.
 ///
-/// The framing of a response must not be removed this way, so callers never look for those headers here.
+/// `Connection` must not be able to remove a response's framing headers, so callers never look those up in this list.
 fn listed_in_connection(head: &Head) -> Vec<Vec<u8>> {
     if !head.framing().options.lists_headers {
         return Vec::new();

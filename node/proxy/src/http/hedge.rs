@@ -1,8 +1,8 @@
-//! Hedged requests: when an answer takes longer than usual, another endpoint is asked too, and the client gets the
-//! first answer (Dean and Barroso, "The Tail at Scale", 2013).
+//! Hedged requests: when a response takes longer than usual, the request is also sent to another endpoint, and the
+//! client gets the first response (Dean and Barroso, "The Tail at Scale", 2013).
 //!
-//! Only requests without a body that may be sent twice are hedged. It ends with the first response head, before any of
-//! it has gone to the client, and it uses the retry budget.
+//! Only idempotent requests without a body are hedged. Hedging ends with the first response head, before any of it is
+//! sent to the client, and it uses the retry budget.
 
 use std::{cell::RefCell, future::poll_fn, pin::Pin, task::Poll, time::Duration};
 
@@ -21,13 +21,13 @@ use crate::{
     worker::{Worker, clock::Expiry},
 };
 
-/// The endpoints that were already asked by any leg of a hedged request.
+/// The endpoints already tried by any attempt of a hedged request.
 pub(crate) type TriedEndpoints = RefCell<Vec<Address>>;
 
 /// One attempt of a hedged request, at one endpoint.
 type AttemptFuture<'a> = Pin<Box<dyn Future<Output = (Result<UpstreamResponse, ProxyError>, Head)> + 'a>>;
 
-/// Does what [`ask`] does, but asks one more endpoint each time `config.after` passes without an answer.
+/// Like [`ask`], but also sends the request to one more endpoint each time `config.after` passes without a response.
 pub(super) async fn send_hedged<F: RequestSource>(
     worker: &Worker,
     worker_config: &WorkerConfig,
@@ -37,13 +37,13 @@ pub(super) async fn send_hedged<F: RequestSource>(
     source: &mut F,
 ) -> Result<UpstreamResponse, ProxyError> {
     if upstream_request.is_private(worker_config) {
-        // A login is valid on one connection only.
+        // Connection-based authentication (NTLM, Negotiate) is valid on one connection only.
         return Box::pin(send_upstream(worker, worker_config, deadline, upstream_request, source)).await;
     }
     let local = &worker_config.local;
     let (tried, head) = (TriedEndpoints::default(), upstream_request.request_writer.prefix().to_vec());
     if local.generation.config.retry.attempts <= 1 {
-        // With retries switched on, the first leg counts the request in the budget.
+        // With retries enabled, the first attempt counts the request in the budget.
         local.retries.record_request(worker.clock.now());
     }
     let expires_at = deadline.hard_deadline();
@@ -53,7 +53,7 @@ pub(super) async fn send_hedged<F: RequestSource>(
     let mut attempts_in_flight = vec![start_attempt()];
     let mut delay = Box::pin(tokio::time::sleep(config.after));
     let mut hedges = 0;
-    // Every leg has deadlines of its own; this one covers the request as a whole.
+    // Each attempt has its own deadlines; this one covers the request as a whole.
     deadline.start(&worker.clock, TimeoutKind::Upstream, Duration::ZERO);
     let (result, response) = poll_fn(|cx| {
         loop {
@@ -61,7 +61,7 @@ pub(super) async fn send_hedged<F: RequestSource>(
             while index < attempts_in_flight.len() {
                 match attempts_in_flight[index].as_mut().poll(cx) {
                     Poll::Ready((result, _)) if result.is_err() && attempts_in_flight.len() > 1 => {
-                        // The other legs may still succeed.
+                        // The other attempts may still succeed.
                         drop(attempts_in_flight.swap_remove(index));
                     }
                     Poll::Ready(ended) => return Poll::Ready(ended),
@@ -93,13 +93,13 @@ pub(super) async fn send_hedged<F: RequestSource>(
         }
     })
     .await;
-    // Dropping the legs that lost also closes their connections.
+    // Dropping the losing attempts also closes their connections.
     drop(attempts_in_flight);
     *upstream_request.response = response;
     result
 }
 
-/// One leg, from the choice of its endpoint to the head of the response.
+/// Runs one attempt of a hedged request, from endpoint selection to the response head.
 async fn run_attempt(
     worker: &Worker,
     worker_config: &WorkerConfig,
@@ -127,7 +127,7 @@ async fn run_attempt(
         attempt_log: upstream_request.attempt_log,
         owner: None,
     };
-    // The leg does not watch the client: `hedged` does that for all legs.
+    // The attempt does not watch for a client disconnect: `send_hedged` does that for all attempts.
     let mut empty_body = SubrequestBody::new(&[], |_| Poll::Pending);
     let result =
         Box::pin(send_upstream(worker, worker_config, &mut deadline, upstream_request, &mut empty_body))

@@ -1,4 +1,4 @@
-//! The Huffman code of HPACK (RFC 7541 §5.2 and appendix B), for the few strings that must be looked into. Pure.
+//! Decodes the Huffman code of HPACK and QPACK (RFC 7541 §5.2 and appendix B). Pure.
 
 /// The length of each octet's code, in bits. The code is canonical, so the lengths define it.
 #[rustfmt::skip]
@@ -16,7 +16,7 @@ pub(crate) const LENGTHS: [u8; 256] = [
 /// Length of the longest code, in bits.
 const CODE_BITS_MAX: usize = 30;
 
-/// The code, laid out for decoding.
+/// Lookup tables for decoding the Huffman code.
 struct DecodeTable {
     /// All octets in the order of their codes.
     octets: [u8; 256],
@@ -24,8 +24,8 @@ struct DecodeTable {
     first: [u32; CODE_BITS_MAX + 2],
     /// Where the octets of each length begin in `octets`.
     start: [usize; CODE_BITS_MAX + 2],
-    /// The octet that the next eight bits begin with, and the length of its code. A length of 0: the code is longer
-    /// than eight bits.
+    /// Maps the next eight bits to the decoded octet and the length of its code. A length of 0 means that the code is
+    /// longer than eight bits.
     short: [(u8, u8); 256],
 }
 
@@ -68,7 +68,7 @@ impl DecodeTable {
     }
 }
 
-/// Decodes a string. `None`: it is no valid code.
+/// Decodes a Huffman-encoded string. Returns `None` if the encoding is invalid.
 pub(in crate::http) fn decode(encoded: &[u8]) -> Option<Vec<u8>> {
     let mut decoded = Vec::new();
     decode_to(encoded, &mut decoded)?;
@@ -79,7 +79,7 @@ pub(in crate::http) fn decode(encoded: &[u8]) -> Option<Vec<u8>> {
 pub(in crate::http) fn decode_to(encoded: &[u8], decoded: &mut Vec<u8>) -> Option<()> {
     decoded.reserve(2 * encoded.len());
     let mut left = encoded.iter();
-    // The lowest `have` bits of `bits` were read and not yet used.
+    // The lowest `bit_count` bits of `bits` have been read but not yet decoded.
     let (mut bits, mut bit_count) = (0_u64, 0_usize);
     loop {
         while bit_count <= 32
@@ -87,7 +87,7 @@ pub(in crate::http) fn decode_to(encoded: &[u8], decoded: &mut Vec<u8>) -> Optio
         {
             (bits, bit_count) = (bits << 8 | u64::from(*byte), bit_count + 8);
         }
-        // The next 32 bits. Behind the end of the string, they are ones.
+        // The next 32 bits, padded with ones past the end of the string.
         let next = if bit_count >= 32 { bits >> (bit_count - 32) } else { !(!bits << (32 - bit_count)) };
         let next = u32::try_from(next & u64::from(u32::MAX)).expect("32 bits");
         if bit_count < 8 && next == u32::MAX {
@@ -102,7 +102,7 @@ pub(in crate::http) fn decode_to(encoded: &[u8], decoded: &mut Vec<u8>) -> Optio
     }
 }
 
-/// The octet that these bits begin with, and the length of its code, if that is longer than eight bits.
+/// Decodes a code of more than eight bits at the start of `bits`. Returns the octet and the code length.
 fn decode_long_code(bits: u32) -> Option<(u8, usize)> {
     (9..=CODE_BITS_MAX).find_map(|length| {
         let nth = (bits >> (32 - length)).checked_sub(TABLE.first[length])? as usize;
@@ -115,7 +115,7 @@ fn decode_long_code(bits: u32) -> Option<(u8, usize)> {
 mod tests {
     use super::*;
 
-    /// Encodes a string, from the same table but by other means than `decode`.
+    /// Encodes a string, using the same code lengths as `decode` but an independent algorithm.
     fn encode(text: &[u8]) -> Vec<u8> {
         let mut order: Vec<u8> = (0..=u8::MAX).collect();
         order.sort_by_key(|octet| (LENGTHS[usize::from(*octet)], *octet));
@@ -172,7 +172,7 @@ mod tests {
 
     #[test]
     fn eos_and_invalid_padding_are_rejected() {
-        // Invalid are the code for the end of a string, padding of eight ones, and padding of zeroes.
+        // The EOS symbol, padding of eight one bits, and padding with zero bits are all invalid.
         for encoded in [&[0xff; 4][..], &[0x64, 0x02, 0xff], &[0x18]] {
             assert_eq!(decode(encoded), None, "{encoded:x?}");
         }

@@ -1,4 +1,4 @@
-//! IP addresses as hosts. An IPv6 address has many spellings, so hosts are compared in the one of RFC 5952.
+//! IP addresses as hosts. An IPv6 address has many text forms, so hosts are compared in the canonical one (RFC 5952).
 
 use std::net::{IpAddr, Ipv6Addr};
 

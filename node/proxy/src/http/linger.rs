@@ -1,9 +1,9 @@
 //! Closes client connections without losing the end of the last response (RFC 9112 §9.6).
 //!
-//! A socket that is closed while its client still sends is reset, and the reset discards everything that the client has
-//! not read. Clients do send then: the rest of a refused upload, a pipelined request, or a WINDOW_UPDATE for each piece
-//! of a download. So a connection lingers: it discards its input until the client closes too, and for as long as the
-//! client makes progress. It stays counted meanwhile, which makes a shutdown wait for it.
+//! A socket that is closed while its client is still sending is reset, and the reset discards everything that the
+//! client has not read. Clients do send at that point: the rest of a rejected upload, a pipelined request, or a
+//! WINDOW_UPDATE for each part of a download. So a connection lingers: it discards its input until the client closes
+//! too, for as long as the client makes progress. It still counts as open meanwhile, so a shutdown waits for it.
 
 use std::{
     cell::Cell,
@@ -30,14 +30,14 @@ const QUIET_PERIOD: Duration = Duration::from_secs(2);
 pub(super) const SEND_TIME_MAX: Duration = Duration::from_secs(30);
 /// Rate at which a slow client is assumed to read acknowledged data, from its own buffers or those of a load balancer.
 const SLOW_READ_BYTES_PER_MILLI: u64 = 64;
-/// Longest time that a client gets to read acknowledged data.
+/// Maximum time that a client gets to read acknowledged data.
 const READ_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Decides when a closing connection has lingered long enough. Times are milliseconds of the worker's clock.
 pub(super) struct Linger {
     /// The smallest send queue so far, in bytes; `None` before the first check.
     queued_min: Option<u64>,
-    /// When the send queue last became smaller.
+    /// When the send queue last shrank.
     progress_at: u64,
     received_at: u64,
 }
@@ -53,8 +53,8 @@ impl Linger {
         self.received_at = now;
     }
 
-    /// Whether the connection may be closed. `queued`: bytes that the client has not acknowledged. `read_time`: how long
-    /// it may take to read the others.
+    /// Whether the connection may be closed. `queued` is the number of bytes that the client has not acknowledged, and
+    /// `read_time` is how long it may take to read the acknowledged ones.
     pub(super) fn may_close(&mut self, now: u64, queued: u64, read_time: Duration) -> bool {
         // Only a new minimum is progress, so a client cannot extend the wait by provoking more output.
         let previous_min = self.queued_min.unwrap_or(queued);
@@ -81,12 +81,12 @@ pub(super) fn read_time_max(worker: &Worker) -> Duration {
     worker.shutdown_idle_timeout().map_or(READ_TIME_MAX, |idle| idle.min(READ_TIME_MAX))
 }
 
-/// The time at which a slow client has read all responses of its connection, where the protocol cannot confirm that.
+/// Estimates when a slow client will have read all responses on its connection, where the protocol cannot confirm it.
 #[derive(Default)]
 pub(super) struct ReadEstimate(Cell<u64>);
 
 impl ReadEstimate {
-    /// Adds a response that has just ended.
+    /// Adds the read time of a response that has just been sent.
     pub(super) fn add(&self, worker: &Worker, bytes: u64) {
         let now = worker.clock.now();
         let done_at = self.0.get().max(now) + bytes / SLOW_READ_BYTES_PER_MILLI;
@@ -98,7 +98,7 @@ impl ReadEstimate {
     }
 }
 
-/// Ends the sending side, then discards input until the client closes too, or [`Linger`] gives up.
+/// Shuts down the write side, then discards input until the client closes too or the [`Linger`] period expires.
 pub(super) async fn close<C: Downstream>(
     io: &mut C,
     read_buf: &mut ReadBuffer,
@@ -132,8 +132,8 @@ pub(super) async fn close<C: Downstream>(
     }
 }
 
-/// Closes a connection whose client sends nothing more. Only TLS has to wait, for room for its last records and its
-/// close_notify.
+/// Closes a connection whose client sends no more data. Only TLS has to wait, for send buffer space for its last
+/// records and its close_notify.
 pub(super) async fn close_without_linger<C: Downstream>(io: &mut C, worker: &Worker, timer: &Timer) {
     if io.needs_shutdown() {
         let mut linger = start(worker, timer);
@@ -153,7 +153,7 @@ fn start(worker: &Worker, timer: &Timer) -> Linger {
     Linger::started_before(worker.clock.now(), Duration::ZERO)
 }
 
-/// Ready once the connection has lingered long enough, or is cut.
+/// Ready once the connection has lingered long enough, or is aborted.
 fn poll_expired(
     linger: &mut Linger,
     io: &impl Downstream,
@@ -169,7 +169,8 @@ fn poll_expired(
     Poll::Ready(())
 }
 
-/// The kernel delivers the rest of a closed socket by itself, but in a container the network ends with the process.
+/// During a shutdown, waits until the send queue is empty. The kernel normally delivers what is left in a closed
+/// socket, but a container's network disappears with its process.
 async fn deliver_before_exit<C: Downstream>(io: &mut C, worker: &Worker, timer: &Timer) {
     if worker.is_stopping() {
         Box::pin(io.wait_delivered(worker, timer)).await;
@@ -200,6 +201,6 @@ mod tests {
         assert_eq!(closed_at(0, |second| 100_u64.saturating_sub(second), |_| false), 102, "reads slowly");
         assert_eq!(closed_at(0, |second| 100 - second.min(10), |_| true), 40, "stops reading");
         assert_eq!(closed_at(0, |second| 100 + second % 2, |_| true), 32, "provokes more output");
-        assert_eq!(closed_at(7, |_| 0, |_| false), 9, "may read from a buffer on the way");
+        assert_eq!(closed_at(7, |_| 0, |_| false), 9, "may read from an intermediate buffer");
     }
 }

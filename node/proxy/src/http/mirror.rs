@@ -1,7 +1,7 @@
-//! Copies of requests for another pool. Each is sent on its own, and its answer is thrown away.
+//! Request mirroring: sends copies of requests to another pool, and discards the responses.
 //!
-//! A copy can never delay or change the request itself. It is sent once the whole request is there. What does not fit
-//! the limits is not copied, and counted.
+//! Mirroring never delays or changes the original request. The copy is sent once the whole request has been received.
+//! Requests that exceed the limits are counted and not mirrored.
 
 use std::{cell::Cell, rc::Rc, time::Duration};
 
@@ -12,29 +12,29 @@ use super::{
 };
 use crate::{generation::state::WorkerConfig, worker::Worker};
 
-/// How many copies one worker may make or send at the same time. Further requests are not copied.
+/// How many mirrored requests one worker may buffer or send at the same time. Further requests are not mirrored.
 const IN_FLIGHT_MAX: u32 = 64;
-/// How long a copy may take, from sending it to the end of its answer. Then it is given up.
+/// Timeout for a mirrored request, from sending it to the end of its response.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Most bytes that are read of an answer so that its connection can be used again.
+/// Maximum number of response body bytes that are drained so that the connection can be reused.
 const RESPONSE_BYTES_MAX: u64 = 1024 * 1024;
 
-/// Where the copies of a route's requests go, and which requests are copied.
+/// The mirror settings of a route: which requests are mirrored, and to which pool.
 #[derive(Debug)]
 pub(crate) struct Mirror {
-    /// The index of the pool that gets the copies.
+    /// The index of the pool that receives the mirrored requests.
     pub(crate) pool: usize,
-    /// How many of the requests are copied, in percent.
+    /// The percentage of requests that are mirrored.
     pub(crate) percent: u8,
-    /// Largest body that is copied, in bytes.
+    /// Maximum body size of a mirrored request, in bytes.
     pub(crate) body_bytes_max: u64,
 }
 
-/// Counts the copies that one worker is making or sending.
+/// Limits the mirrored requests that one worker is buffering or sending.
 #[derive(Default)]
 pub(crate) struct MirrorLimiter(Rc<Cell<u32>>);
 
-/// One copy among those that a worker may have; dropping it makes room for another.
+/// A permit from a [`MirrorLimiter`], released on drop.
 struct Permit(Rc<Cell<u32>>);
 
 impl MirrorLimiter {
@@ -53,7 +53,7 @@ impl Drop for Permit {
     }
 }
 
-/// A copy that is being made.
+/// A mirrored request, buffered until the body of the original is complete.
 pub(crate) struct MirrorRequest {
     head: Head,
     writer: MessageWriter,
@@ -68,7 +68,7 @@ pub(crate) struct MirrorRequest {
 }
 
 impl MirrorRequest {
-    /// Begins a copy of a request whose head is ready for the endpoint. `None`: this request is not copied.
+    /// Starts mirroring a request whose head is ready to be sent upstream. Returns `None` if this request is not mirrored.
     pub(crate) fn start(
         mirror: &Mirror,
         worker: &Rc<Worker>,
@@ -111,7 +111,7 @@ impl MirrorRequest {
         })
     }
 
-    /// Adds bytes of the body.
+    /// Appends body bytes, or discards the body once it exceeds the limit.
     pub(crate) fn append_body(&mut self, bytes: &[u8]) {
         if self.is_too_large || self.body.len() + bytes.len() > self.bytes_max {
             self.is_too_large = true;
@@ -121,7 +121,8 @@ impl MirrorRequest {
         }
     }
 
-    /// Sends the copy, unless a part of its body is missing. `is_whole`: all of the body has come.
+    /// Sends the mirrored request, unless part of its body is missing. `is_complete` means that the whole body was
+    /// received.
     pub(crate) fn send(self, is_complete: bool) {
         let metrics = &self.worker_config.local.metrics;
         if self.is_too_large {
@@ -141,7 +142,7 @@ async fn send_and_count(mirror_request: MirrorRequest) {
     if is_delivered { metrics.mirrored_ok.inc() } else { metrics.mirrored_failed.inc() }
 }
 
-/// Sends a copy and reads its answer. `None`: no endpoint took it, or the answer was no proper response.
+/// Sends a mirrored request and drains its response. Returns `None` if the request failed or the response was invalid.
 async fn exchange(mirror_request: MirrorRequest) -> Option<()> {
     let MirrorRequest { head, writer, body, pool, has_body, worker, worker_config, permit: _permit, .. } =
         mirror_request;

@@ -1,5 +1,4 @@
-//! A connection that carries many requests at once, each on a stream of its own: what the streams share, when the
-//! connection is idle, and when it has to end.
+//! State common to HTTP/2 and HTTP/3 client connections: what the streams share, the idle timeout, and when to drain.
 
 use std::{
     cell::{Cell, RefCell},
@@ -23,28 +22,28 @@ use crate::{
     },
 };
 
-/// How long an idle connection stays open after the client was told that it ends.
+/// How long an idle connection stays open after GOAWAY was sent.
 pub(super) const GOAWAY_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How old a request must be, in milliseconds, for the client to give it up without suspicion. This cannot be used for
-/// a flood, because the number of requests at once is limited. A request is surely recognised as old after twice that
-/// time.
+/// Age in milliseconds above which a client may cancel a request without it counting as a rapid reset. This cannot be
+/// used for a flood, because the number of concurrent requests is limited. A request is only guaranteed to be
+/// recognised as old after twice this time.
 const RAPID_RESET_MILLIS: u64 = 500;
 
-/// Data that the streams of a connection share.
+/// State shared by all streams of one connection.
 pub(super) struct SharedStreamState {
     /// How many streams are open.
     open: Cell<usize>,
-    /// Requests that were answered, or given up by a client after a while, since the client last sent something. For
-    /// each of them the client may reset another stream without being counted.
+    /// Requests that got a response, or were cancelled only after a while, since the client last sent data. Each allows
+    /// the client one more stream reset that does not count towards the rapid reset limit.
     pub(super) reset_credits: Cell<u32>,
-    /// Two moments in milliseconds, the older one first, and the number of the stream that began then. All streams with
-    /// lower numbers are older.
+    /// Two pairs of a time in milliseconds and the id of the stream that started then, the older one first. All streams
+    /// with lower ids are older.
     checkpoints: Cell<[(u64, u32); 2]>,
     /// The deadline of the connection.
     pub(super) timer: Timer,
-    /// Deadlines of streams that have ended, to be used again.
+    /// Deadlines of finished streams, kept for reuse.
     deadline_pool: RefCell<Vec<Deadline>>,
-    /// Upstream connections on which this client has logged in with NTLM or Negotiate.
+    /// Upstream connections on which this client has authenticated with NTLM or Negotiate.
     pub(super) private_conns: PrivateConnections,
 }
 
@@ -65,7 +64,7 @@ impl SharedStreamState {
         self.open.get() == 0
     }
 
-    /// Notes when a stream began, but not more often than every [`RAPID_RESET_MILLIS`].
+    /// Records when a stream started, at most once every [`RAPID_RESET_MILLIS`].
     pub(super) fn record_start(&self, stream: u32, now: u64) {
         let [_, last] = self.checkpoints.get();
         if now >= last.0 + RAPID_RESET_MILLIS {
@@ -73,7 +72,8 @@ impl SharedStreamState {
         }
     }
 
-    /// Whether a stream began more than [`RAPID_RESET_MILLIS`] ago. It is only certain to be noticed after twice that time.
+    /// Whether a stream started more than [`RAPID_RESET_MILLIS`] ago. This is only guaranteed to be detected after
+    /// twice that time.
     pub(super) fn is_old(&self, stream: u32, now: u64) -> bool {
         let covers_stream = |(since, id): &(u64, u32)| now >= since + RAPID_RESET_MILLIS && stream <= *id;
         self.checkpoints.get().iter().any(covers_stream)
@@ -90,7 +90,7 @@ impl SharedStreamState {
     }
 }
 
-/// An open stream, counted until it is dropped.
+/// Counts a stream as open until it is dropped.
 pub(super) struct StreamGuard(pub(super) Rc<SharedStreamState>);
 
 impl StreamGuard {
@@ -111,19 +111,19 @@ impl Drop for StreamGuard {
     }
 }
 
-/// The state of the connection itself.
+/// The lifecycle state of an HTTP/2 or HTTP/3 client connection.
 pub(super) struct ConnectionState {
     pub(super) worker: Rc<Worker>,
     pub(super) listener: ListenerRef,
     pub(super) client_info: ClientInfo,
     pub(super) streams: Rc<SharedStreamState>,
-    /// A random place in the order in which connections are asked to close when the node leaves.
+    /// The connection's random position in the order in which connections are closed when the node drains.
     drain_order: u16,
     /// How many requests the connection has carried.
     requests: u32,
-    /// Whether no stream was open at the last look.
+    /// Whether no stream was open at the last check.
     is_idle: bool,
-    /// Whether the client was told to begin no more streams.
+    /// Whether GOAWAY was sent, so that the client must open no more streams.
     pub(super) is_draining: bool,
 }
 
@@ -171,13 +171,12 @@ impl ConnectionState {
         !self.is_draining && (self.worker.should_drain(self.drain_order) || is_closing())
     }
 
-    /// Notes that the client was told to begin no more streams.
+    /// Records that GOAWAY was sent.
     pub(super) fn start_draining(&mut self) {
         (self.is_draining, self.is_idle) = (true, false);
     }
 
-    /// Keeps the deadline of the connection, which runs only while there is no open stream. Returns whether the
-    /// deadline was set again.
+    /// Updates the connection's idle timer, which runs only while no stream is open. Returns whether the timer was reset.
     pub(super) fn update_idle_timer(&mut self) -> bool {
         let is_idle = self.streams.is_idle();
         if is_idle == self.is_idle && is_idle {
@@ -199,7 +198,7 @@ impl ConnectionState {
     }
 }
 
-/// Ends the stream of a request. Returns whether the client was answered.
+/// Finishes the stream of a request. Returns whether a response was sent to the client.
 pub(super) async fn finish_stream<C: Downstream>(
     io: &mut C,
     keep_alive: KeepAlive,
@@ -213,7 +212,7 @@ pub(super) async fn finish_stream<C: Downstream>(
             false
         }
         KeepAlive::Close(CloseAction::ResetAfterDelivery) => {
-            // On the heap: this is rare and large, and should not be part of every request.
+            // Boxed: this future is large and rarely needed, and should not be part of every request.
             Box::pin(io.wait_delivered(worker, &deadline.timer)).await;
             io.reset();
             true

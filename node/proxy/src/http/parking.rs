@@ -1,12 +1,13 @@
-//! Idle connections without a task.
+//! Parks idle keep-alive connections, so that they need no task.
 //!
-//! A task and a place in the runtime's reactor take more than a KiB, and most connections that clients keep alive wait
-//! for minutes. A connection that was idle for [`PARK_AFTER`] is therefore parked: a socket in a set that the kernel
-//! watches, and a quarter of a KiB here. It gets a task again when its client sends something or hangs up, when it has
-//! been idle for too long, and when it is asked to go.
+//! A task and a registration with the runtime's reactor take more than a KiB, and most keep-alive connections are idle
+//! for minutes. A connection that has been idle for [`PARK_AFTER`] is therefore parked: its socket goes into an epoll
+//! set, and a quarter of a KiB of state stays here. It gets a task again when its client sends data or disconnects,
+//! when its idle timeout expires, and when it is due to be drained.
 //!
-//! In a crowd, a connection is parked right after its first response. Thousands of clients that connect at once, as
-//! after the loss of another node, then never have a task each. One that goes on asking is brought back once.
+//! When the node has many connections, a new one is parked right after its first response. Thousands of clients that
+//! connect at once, as after the loss of another node, then never need a task each. A connection that continues to send
+//! requests is unparked once.
 
 use std::{
     cell::{OnceCell, RefCell},
@@ -39,38 +40,38 @@ use crate::{
 };
 
 /// How long a connection is idle before it is parked. Short, so that memory follows the number of active clients, but
-/// longer than the pauses of a client that asks once a second: parking and bringing back cost four system calls, an
-/// allocation and a task.
+/// longer than the pauses of a client that sends one request per second: parking and unparking cost four system calls,
+/// an allocation and a task.
 pub(crate) const PARK_AFTER: Duration = Duration::from_secs(2);
-/// Number of open connections of the node above which new ones are parked without waiting for [`PARK_AFTER`].
+/// Number of open connections on the node above which new ones are parked without waiting for [`PARK_AFTER`].
 const EAGER_PARK_THRESHOLD: usize = 512;
-/// How many connections are brought back before others get their turn.
+/// How many connections are unparked before yielding to other tasks.
 const UNPARK_BATCH_SIZE: usize = 256;
 
 /// The parked connections of one worker.
 #[derive(Default)]
 pub(crate) struct ParkedConnections {
-    /// The set of sockets that the kernel watches. Created with the first connection that is parked.
+    /// The epoll set of parked sockets. Created when the first connection is parked.
     epoll: OnceCell<Registry>,
     slots: RefCell<Slab<Slot>>,
 }
 
-/// A parked connection. What the regular check needs stands here, so that it reads little memory.
+/// A parked connection. The fields that the periodic check needs are stored inline, so that it touches little memory.
 struct Slot {
-    /// When the connection has been idle for too long, in milliseconds of the worker's clock.
+    /// When the idle timeout expires, in milliseconds of the worker's clock.
     idle_deadline: u64,
-    /// The place of the connection in the order in which connections are asked to go.
+    /// The connection's random position in the order in which connections are closed during a drain.
     drain_order: u16,
     parked: Box<ParkedConnection>,
 }
 
-/// The rest of a parked connection, needed only to bring it back.
+/// The state of a parked connection that is needed only to unpark it.
 struct ParkedConnection {
     stream: mio::net::TcpStream,
     listener: ListenerRef,
     client_info: ClientInfo,
     requests: u32,
-    /// Counters of the app that took the latest request.
+    /// Metrics of the app that served the latest request.
     metrics: Rc<AppMetrics>,
     private_conns: PrivateConnections,
     guard: AdmittedConnection,
@@ -80,7 +81,7 @@ pub(super) fn should_park_eagerly(worker: &Worker) -> bool {
     worker.shared.admission.open_connections() > EAGER_PARK_THRESHOLD
 }
 
-/// Parks an idle connection that holds no bytes. A connection that cannot be watched goes on with a task.
+/// Parks an idle connection that has no buffered bytes. If it cannot be registered, it continues in a task.
 pub(super) fn park<C: Downstream>(connection: Connection<C>, guard: AdmittedConnection) {
     let Connection {
         io,
@@ -98,7 +99,7 @@ pub(super) fn park<C: Downstream>(connection: Connection<C>, guard: AdmittedConn
     drop(deadline);
     let stream = match io.into_std() {
         Ok(stream) => mio::net::TcpStream::from_std(stream),
-        Err(error) => return tracing::warn!(%error, "park a connection"),
+        Err(error) => return tracing::warn!(%error, "failed to park a connection"),
     };
     let slot = Slot {
         idle_deadline,
@@ -130,7 +131,7 @@ impl ParkedConnections {
                 entry.insert(slot);
             }
             Err(error) => {
-                tracing::debug!(%error, "watch a parked connection");
+                tracing::debug!(%error, "failed to register a parked connection");
                 unpark(worker, slot);
             }
         }
@@ -145,7 +146,7 @@ impl ParkedConnections {
         Ok(self.epoll.get_or_init(|| registry))
     }
 
-    /// Gives a task to each connection that was idle for too long or is asked to go.
+    /// Unparks each connection whose idle timeout has expired or that is due to be drained.
     pub(crate) fn wake_due(&self, worker: &Rc<Worker>) {
         let now = worker.clock.now();
         let is_due = |slot: &Slot| slot.idle_deadline <= now || worker.should_drain(slot.drain_order);
@@ -154,7 +155,7 @@ impl ParkedConnections {
         due.into_iter().for_each(|key| self.wake(worker, key));
     }
 
-    /// Gives a task to every parked connection.
+    /// Unparks all connections.
     pub(crate) fn wake_all(&self, worker: &Rc<Worker>) {
         let all: Slab<Slot> = mem::take(&mut *self.slots.borrow_mut());
         all.into_iter().for_each(|(_, slot)| self.deregister_and_unpark(worker, slot));
@@ -172,21 +173,20 @@ impl ParkedConnections {
         if let Some(epoll) = self.epoll.get()
             && let Err(error) = epoll.deregister(&mut slot.parked.stream)
         {
-            tracing::warn!(%error, "forget a parked connection");
+            tracing::warn!(%error, "failed to deregister a parked connection");
         }
         unpark(worker, slot);
     }
 }
 
-/// Waits for parked connections whose clients did something, and gives them a task again. Never ends while the runtime
-/// lives.
+/// Waits for events on parked connections, and unparks them. Runs until the runtime shuts down.
 async fn poll_parked(worker: Rc<Worker>, mut poll: AsyncFd<Poll>) {
     let mut events = Events::with_capacity(UNPARK_BATCH_SIZE);
     // Waiting fails only when the runtime shuts down.
     while let Ok(mut ready) = poll.readable_mut().await {
         let polled = ready.get_inner_mut().poll(&mut events, Some(Duration::ZERO));
         if let Err(error) = &polled {
-            tracing::warn!(%error, "look at parked connections");
+            tracing::warn!(%error, "failed to poll parked connections");
         }
         if polled.is_err() || events.is_empty() {
             ready.clear_ready();
@@ -197,13 +197,13 @@ async fn poll_parked(worker: Rc<Worker>, mut poll: AsyncFd<Poll>) {
     }
 }
 
-/// Gives a parked connection a task again.
+/// Resumes a parked connection in a new task.
 fn unpark(worker: &Rc<Worker>, slot: Slot) {
     let Slot { idle_deadline, drain_order, parked } = slot;
     let ParkedConnection { stream, listener, client_info, requests, private_conns, guard, .. } = *parked;
     let stream = match TcpStream::from_std(stream.into()) {
         Ok(stream) => stream,
-        Err(error) => return tracing::warn!(%error, "bring a parked connection back"),
+        Err(error) => return tracing::warn!(%error, "failed to unpark a connection"),
     };
     let worker_config = listener.binding.current_config(worker);
     let mut connection = Connection::with_deadline(

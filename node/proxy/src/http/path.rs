@@ -1,8 +1,9 @@
-//! Path normalisation, and the other ways in which a target may read a path. Pure.
+//! Path normalisation, and the other ways in which an upstream server may interpret a path. Pure.
 //!
 //! Every decision on a path uses the form that [`normalize`] returns. Servers disagree about the rest: nginx decodes
-//! `%2F`, IIS and URL parsers take `\` for `/`, Tomcat drops `;parameters`, and many frameworks resolve no dot segments.
-//! [`interpretations`] lists what they would make of a path, so that the caller can verify that its decision holds for all.
+//! `%2F`, IIS and URL parsers treat `\` as `/`, Tomcat drops `;parameters`, and many frameworks do not resolve dot
+//! segments. [`interpretations`] lists their results for a path, so that the caller can verify that its decision holds
+//! for all of them.
 //!
 //! All functions take a path without its query. Paths are case-sensitive, and are decoded only once.
 
@@ -10,24 +11,24 @@ use std::borrow::Cow;
 
 use crate::byte_set::ByteSet;
 
-/// Most readings of one path, and most bytes in all of them. A path beyond either limit counts as ambiguous: each
-/// reading is routed, so a short request could otherwise cost as much as hundreds.
+/// Maximum number of interpretations of one path, and maximum total size of them. A path beyond either limit counts as
+/// ambiguous: each interpretation is routed, so a short request could otherwise cost as much as hundreds.
 const INTERPRETATIONS_MAX: usize = 64;
 const INTERPRETATION_BYTES_MAX: usize = 256 * 1024;
 
-/// Characters that may appear in a segment both encoded and not, and that are neither unreserved nor separators: those
-/// of RFC 3986 §3.3, and those that browsers send unencoded all the same.
+/// Characters that may appear in a segment either percent-encoded or literally, and that are neither unreserved nor
+/// separators: those of RFC 3986 §3.3, and those that browsers send unencoded anyway.
 const RESERVED: &[u8] = b"!$&'()*+,=:@[]^|";
 
 /// The path of a request as the client sent it, while the request head holds the normalised one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct OriginalPath {
     pub(crate) sent: String,
-    /// What `sent` stands for. If the head has another path later, a filter or a layer has replaced it.
+    /// The normalised form of `sent`. If the head later has a different path, a filter or a layer has replaced it.
     pub(crate) normalized: String,
 }
 
-/// Whether a path is normalised and has only one reading. This one scan is all that most requests pay.
+/// Whether a path is normalised and has only one interpretation. For most requests this scan is the only cost.
 pub(crate) fn is_plain(path: &(impl AsRef<[u8]> + ?Sized)) -> bool {
     static ORDINARY: ByteSet = ByteSet::range(0..=0x7f).without(b"%\\;/");
     let path = path.as_ref();
@@ -38,8 +39,8 @@ pub(crate) fn is_plain(path: &(impl AsRef<[u8]> + ?Sized)) -> bool {
 
 /// Normalises a path as RFC 3986 §6.2.2 does, and merges repeated slashes.
 ///
-/// Unreserved characters are decoded, other escapes get upper-case digits, and dot segments are resolved. Bytes outside
-/// ASCII and a `%` that begins no escape are encoded. A target that is no path (`*`) is returned unchanged.
+/// Unreserved characters are decoded, other escapes get upper-case digits, and dot segments are resolved. Non-ASCII
+/// bytes and a `%` that does not start an escape are encoded. A target that is not a path (`*`) is returned unchanged.
 pub(crate) fn normalize(path: &str) -> Cow<'_, str> {
     if is_plain(path) || !path.starts_with('/') {
         return Cow::Borrowed(path);
@@ -47,19 +48,19 @@ pub(crate) fn normalize(path: &str) -> Cow<'_, str> {
     Cow::Owned(Interpretation::NORMAL.apply(&normalize_escapes(path)).path)
 }
 
-/// What targets may make of a path, with escapes in normal form. The first reading is the normalised path. `None`:
-/// there are too many to check.
+/// The paths that upstream servers may resolve `path` to, with escapes in normal form. The first is the normalised
+/// path. Returns `None` if there are too many to check.
 pub(crate) fn interpretations(path: &str) -> Option<impl Iterator<Item = String> + use<>> {
     Some(resolve_all(path)?.map(|resolved| resolved.path))
 }
 
-/// Whether some reading of the path has a `..` that leads above its root, and thus out of any prefix put before it.
+/// Whether any interpretation of the path has a `..` that climbs above its root, and thus out of any prepended prefix.
 pub(crate) fn escapes_root(path: &str) -> bool {
     count_dot_segments(path) > 0
         && resolve_all(path).is_none_or(|mut all| all.any(|resolved| resolved.escapes_root))
 }
 
-/// The number of segments that some target reads as `.` or `..`.
+/// The number of segments that some server interprets as `.` or `..`.
 pub(crate) fn count_dot_segments(path: &str) -> usize {
     if path.starts_with('/') && is_plain(path) {
         return 0;
@@ -67,14 +68,14 @@ pub(crate) fn count_dot_segments(path: &str) -> usize {
     finest_segments(&normalize_escapes(path)).filter(|segment| matches!(*segment, "." | "..")).count()
 }
 
-/// Whether some target reads the path as beginning with `//` and a name, which is either its first segment or a host.
+/// Whether some server interprets the path as starting with `//` and a name, which is either its first segment or a host.
 pub(crate) fn has_empty_first_segment(path: &str) -> bool {
     let path = normalize_escapes(path);
     let mut segments = finest_segments(&path);
     segments.next() == Some("") && segments.any(|segment| !segment.is_empty())
 }
 
-/// A normalised path without the `;parameters` of its last segment, if that is its only other reading.
+/// A normalised path without the `;parameters` of its last segment, if that is its only other interpretation.
 pub(crate) fn without_final_parameters(normalized: &str) -> Option<&str> {
     let (path, parameters) = normalized.split_once(';')?;
     (!parameters.contains('/')
@@ -82,12 +83,12 @@ pub(crate) fn without_final_parameters(normalized: &str) -> Option<&str> {
         .then_some(path)
 }
 
-/// Whether a path differs from its normalised form only in its escapes, so that both have the same readings.
+/// Whether a path differs from its normalised form only in its escapes, so that both have the same interpretations.
 pub(crate) fn has_same_interpretations(sent: &str, normalized: &str) -> bool {
     sent == normalized || normalize_escapes(sent) == normalized
 }
 
-/// Like [`str::strip_prefix`], but a character equals its escape. `%2F` does not equal `/`.
+/// Like [`str::strip_prefix`], but a character equals its percent-encoded form, except that `%2F` does not equal `/`.
 pub(crate) fn strip_prefix<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
     let (mut rest, mut prefix) = (path.as_bytes(), prefix.as_bytes());
     while let Some((expected, expected_len)) = next_byte(prefix) {
@@ -100,15 +101,16 @@ pub(crate) fn strip_prefix<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
     path.get(path.len() - rest.len()..)
 }
 
-/// Whether a configured path or pattern spells out something that normalisation or a reading changes, such as `%2f`.
-/// Its author means that spelling, so it is also compared with the path as the client sent it.
+/// Whether a configured path or pattern contains something that normalisation or an interpretation changes, such as
+/// `%2f`. Such a pattern is meant literally, so it is also compared with the path as the client sent it.
 pub(crate) fn contains_non_normal_spelling(pattern: &str) -> bool {
     outside_negated_classes(pattern)
         .any(|part| part.contains(['%', ';']) || part.contains("//") || !part.is_ascii())
 }
 
-/// Whether a pattern spells `~` as an escape. It is the one unreserved character that URL encoders still escape, as RFC
-/// 1738 required. A pattern with another such escape, such as `%2e`, looks for that spelling and not for every dot.
+/// Whether a pattern contains a percent-encoded `~`. It is the only unreserved character that URL encoders still
+/// escape, as RFC 1738 required. Any other such escape in a pattern, such as `%2e`, matches only that escape and not
+/// every dot.
 pub(crate) fn contains_encoded_tilde(pattern: &str) -> bool {
     outside_negated_classes(pattern)
         .any(|part| ["%7E", "%7e", "%7[Ee]", "%7[eE]"].iter().any(|tilde| part.contains(tilde)))
@@ -120,8 +122,8 @@ pub(crate) fn encode_tildes(path: &str) -> impl Iterator<Item = String> {
     escapes.iter().map(|escape| path.replace('~', escape))
 }
 
-/// The other ways in which an author may have spelled a normalised path: with escapes in lower case, and with the
-/// characters outside ASCII decoded.
+/// The other ways in which a pattern may spell a normalised path: with escapes in lower case, and with non-ASCII
+/// characters decoded.
 pub(crate) fn alternate_spellings(normalized: &str) -> [String; 2] {
     let (mut lower, mut decoded, mut at) = (String::new(), Vec::new(), 0);
     for (byte, len) in decoded_bytes(normalized) {
@@ -135,11 +137,11 @@ pub(crate) fn alternate_spellings(normalized: &str) -> [String; 2] {
     [lower, String::from_utf8_lossy(&decoded).into_owned()]
 }
 
-/// One way to read a path: a set of deviations from [`normalize`].
+/// One way in which a server may interpret a path: a set of deviations from [`normalize`].
 #[derive(Clone, Copy)]
 struct Interpretation(u16);
 
-/// A path after one reading.
+/// The result of applying one interpretation to a path.
 struct ResolvedPath {
     path: String,
     escapes_root: bool,
@@ -199,7 +201,7 @@ impl Interpretation {
         self.0 & deviation != 0
     }
 
-    /// Reads a path whose escapes are normalised.
+    /// Applies this interpretation to a path whose escapes are normalised.
     fn apply(self, path: &str) -> ResolvedPath {
         let path = self.decode(path);
         let mut rest = path.strip_prefix('/').unwrap_or(&path);
@@ -264,7 +266,8 @@ impl Interpretation {
     }
 }
 
-/// The parts of a pattern around its negated classes. A class such as `[^/;]` names what the path does not have.
+/// The parts of a pattern outside its negated character classes. A class such as `[^/;]` lists what the path must not
+/// contain.
 fn outside_negated_classes(pattern: &str) -> impl Iterator<Item = &str> {
     let mut parts = pattern.split("[^");
     let first = parts.next();
@@ -280,7 +283,7 @@ fn resolve_all(path: &str) -> Option<impl Iterator<Item = ResolvedPath> + use<>>
         .then(|| subsets.map(move |deviations| Interpretation(deviations).apply(&path)))
 }
 
-/// The segments of a path whose escapes are normalised, split at everything that some target takes for a separator, and
+/// The segments of a path whose escapes are normalised, split at everything that some server treats as a separator, and
 /// without parameters.
 fn finest_segments(path: &str) -> impl Iterator<Item = &str> {
     let segments = path.strip_prefix('/').unwrap_or(path).split(['/', '\\']);
@@ -291,8 +294,8 @@ fn finest_segments(path: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// RFC 3986 §6.2.2.1 and §6.2.2.2. The result is ASCII. A stray `%` is encoded, because `%%32%46` would otherwise become
-/// `%2F`.
+/// Normalises percent-encoding (RFC 3986 §6.2.2.1 and §6.2.2.2). The result is ASCII. A stray `%` is encoded, because
+/// `%%32%46` would otherwise become `%2F`.
 fn normalize_escapes(path: &str) -> String {
     const HEX: &[u8; 16] = b"0123456789ABCDEF";
     let mut out = String::with_capacity(path.len());
@@ -307,7 +310,7 @@ fn normalize_escapes(path: &str) -> String {
     out
 }
 
-/// The decoded bytes of a path, each with the length of its spelling: 3 for an escape, otherwise 1.
+/// The decoded bytes of a path, each with its encoded length: 3 for an escape, otherwise 1.
 fn decoded_bytes(path: &str) -> impl Iterator<Item = (u8, usize)> {
     let mut rest = path.as_bytes();
     std::iter::from_fn(move || next_byte(rest).inspect(|(_, len)| rest = &rest[*len..]))

@@ -1,7 +1,7 @@
-//! A request that waits for room: in its app, or at an endpoint.
+//! Queues a request until the concurrency limit of its app, or of an endpoint, has capacity.
 //!
-//! Requests wait only if the app limits how many may be in flight. None waits for longer than `pending_timeout`, or
-//! after its client has gone.
+//! Requests wait only if the app limits the number in flight. A request leaves the queue after `pending_timeout`, or
+//! when its client disconnects.
 
 use std::task::{Context, Poll};
 
@@ -19,7 +19,7 @@ use crate::{
     worker::{Worker, clock::Expiry},
 };
 
-/// Waits for a berth among the requests of the app. `None`: the app sets no limit.
+/// Waits for a permit under the app's `max_in_flight` limit. Returns `None` if the app has no limit.
 pub(super) async fn acquire_app_permit<F: RequestSource>(
     worker: &Worker,
     worker_config: &WorkerConfig,
@@ -48,7 +48,7 @@ pub(super) async fn acquire_app_permit<F: RequestSource>(
         .map(Some)
 }
 
-/// Waits for the first endpoint with room.
+/// Waits for the first endpoint that has capacity.
 pub(super) async fn wait_for_endpoint<F: RequestSource>(
     worker: &Worker,
     worker_config: &WorkerConfig,
@@ -70,7 +70,7 @@ pub(super) async fn wait_for_endpoint<F: RequestSource>(
     })
 }
 
-/// Ready with a refusal once the client has gone or the waiting time is over.
+/// Ready with an error once the client has disconnected, the wait has timed out, or the request is aborted.
 fn poll_abandoned<F: RequestSource>(
     worker: &Worker,
     deadline: &Deadline,

@@ -1,7 +1,7 @@
-//! Integers that begin within a byte, as HPACK and QPACK write them (RFC 7541 §5.1). Pure.
+//! The prefixed integers of HPACK and QPACK (RFC 7541 §5.1). Pure.
 
-/// Reads a number whose first byte has `bits` bits for it, and moves `rest` behind it. `None`: it breaks off, or is larger than
-/// any that can be right.
+/// Decodes an integer with a prefix of `bits` bits, and advances `rest` past it. Returns `None` if it is truncated or
+/// larger than any valid value.
 pub(super) fn decode(rest: &mut &[u8], bits: u32) -> Option<u64> {
     let (first, mut left) = rest.split_first()?;
     let prefix_max = (1 << bits) - 1;
@@ -10,7 +10,7 @@ pub(super) fn decode(rest: &mut &[u8], bits: u32) -> Option<u64> {
         *rest = left;
         return Some(number);
     }
-    // Four more bytes are enough for every length that can be right.
+    // Four continuation bytes are enough for every valid length.
     for shift in [0, 7, 14, 21] {
         let (byte, tail) = left.split_first()?;
         left = tail;
@@ -23,7 +23,7 @@ pub(super) fn decode(rest: &mut &[u8], bits: u32) -> Option<u64> {
     None
 }
 
-/// Appends a number whose first byte has `bits` bits for it, and `mark` in the others.
+/// Appends an integer with a prefix of `bits` bits. `flags` fills the remaining bits of the first byte.
 pub(super) fn encode(out: &mut Vec<u8>, flags: u8, bits: u32, number: u64) {
     let prefix_max = (1 << bits) - 1;
     let octet = |number: u64| u8::try_from(number & 0xff).expect("eight bits");

@@ -1,29 +1,30 @@
-//! Targets with `"`, `<` or `>` in them, which old programs send as they are.
+//! Request targets that contain an unencoded `"`, `<` or `>`, as old clients send them.
 //!
-//! HTTP/1.1 and HTTP/2 take them. The heads of HTTP/3 come in types of the `http` crate, which has no room for them. So
-//! another target stands in for such a one, and the real one travels in a field whose name nobody outside can know. Pure.
+//! HTTP/1.1 and HTTP/2 accept them. HTTP/3 heads pass through the types of the `http` crate, which rejects them. Such a
+//! target is therefore replaced with a placeholder, and the real one is carried in a header whose name is random and
+//! secret. Pure.
 
 use std::sync::LazyLock;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use ring::rand::{SecureRandom, SystemRandom};
 
-/// How every stand-in begins: with a control character, which nobody sends in a target.
+/// The prefix of every placeholder target. It contains a control character, which no client sends in a target.
 const PLACEHOLDER_PREFIX: &str = "/\u{80}";
 
-/// The name of the field with the real target.
+/// The name of the header that carries the real target.
 static HEADER_NAME: LazyLock<HeaderName> = LazyLock::new(|| {
     let mut random = [0; 16];
-    SystemRandom::new().fill(&mut random).expect("the system has random bytes");
+    SystemRandom::new().fill(&mut random).expect("the system RNG is available");
     let name = format!("target-{:032x}", u128::from_be_bytes(random));
-    HeaderName::from_bytes(name.as_bytes()).expect("letters and digits are a name")
+    HeaderName::from_bytes(name.as_bytes()).expect("letters, digits and `-` form a valid header name")
 });
 
 pub(super) fn header_name() -> &'static HeaderName {
     &HEADER_NAME
 }
 
-/// Whether the crate refuses this target for a character that HTTP/1.1 takes.
+/// Whether the `http` crate rejects this target because of a character that HTTP/1.1 accepts.
 pub(super) fn needs_placeholder(target: &[u8]) -> bool {
     let is_disallowed = |byte: &u8| matches!(byte, b'"' | b'<' | b'>' | b'`');
     target.len() >= PLACEHOLDER_PREFIX.len()
@@ -33,17 +34,18 @@ pub(super) fn needs_placeholder(target: &[u8]) -> bool {
         && std::str::from_utf8(target).is_ok()
 }
 
-/// What stands in for a refused target of this length, in bytes.
+/// Returns a placeholder target of `length` bytes.
 pub(super) fn placeholder(length: usize) -> String {
     format!("{PLACEHOLDER_PREFIX}{}", "x".repeat(length.saturating_sub(PLACEHOLDER_PREFIX.len())))
 }
 
-/// The value of the field for a target that the crate refuses; `None` for others.
+/// The header value that carries a target that the `http` crate rejects; `None` for other targets.
 pub(super) fn header_value(target: &[u8]) -> Option<HeaderValue> {
     if needs_placeholder(target) { HeaderValue::from_bytes(target).ok() } else { None }
 }
 
-/// The target of a request as its client has sent it, and whether it was in the field. `None`: a stand-in came without it.
+/// Returns the request target as the client sent it, and whether it came from the header. Returns `None` for a
+/// placeholder without that header.
 pub(super) fn original_target<'a>(target: &'a str, headers: &'a HeaderMap) -> Option<(&'a str, bool)> {
     if !target.starts_with(PLACEHOLDER_PREFIX) {
         return Some((target, false));

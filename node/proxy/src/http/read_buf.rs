@@ -1,4 +1,4 @@
-//! Bytes that were read from a connection and not yet used. The buffer for them is lent only while there are any.
+//! A read buffer for a connection. It takes memory from the pool only while it holds unconsumed bytes.
 
 use std::{
     io,
@@ -31,12 +31,12 @@ impl ReadBuffer {
         self.start += n;
     }
 
-    /// Whether the buffer has no room for another read.
+    /// Whether the buffer has no space for another read.
     pub(crate) fn is_full(&self) -> bool {
         self.buffer.as_ref().is_some_and(|buffer| self.start == 0 && buffer.is_full())
     }
 
-    /// Reads once and returns how many bytes came; 0 at the end of the stream. The buffer must not be full.
+    /// Reads once and returns the number of bytes read; 0 at end of stream. The buffer must not be full.
     pub(crate) fn poll_fill<R: AsyncRead + Unpin>(
         &mut self,
         cx: &mut Context<'_>,
@@ -46,7 +46,7 @@ impl ReadBuffer {
         self.poll_fill_at_most(cx, buffers, reader, usize::MAX)
     }
 
-    /// Reads once like [`ReadBuffer::poll_fill`], but at most `max` bytes.
+    /// Like [`ReadBuffer::poll_fill`], but reads at most `max` bytes.
     pub(crate) fn poll_fill_at_most<R: AsyncRead + Unpin>(
         &mut self,
         cx: &mut Context<'_>,
@@ -58,7 +58,7 @@ impl ReadBuffer {
         if self.start == buffer.len() || buffer.is_full() {
             buffer.discard(std::mem::take(&mut self.start));
         }
-        debug_assert!(!buffer.is_full(), "a read into nothing looks like the end");
+        debug_assert!(!buffer.is_full(), "a read into a full buffer looks like EOF");
         let read = buffer.poll_read(cx, reader, max);
         if read.is_pending() {
             self.release_if_empty(buffers);
@@ -66,7 +66,7 @@ impl ReadBuffer {
         read
     }
 
-    /// Moves the bytes to a buffer of twice the size, up to `max` bytes. False if there are `max` bytes already.
+    /// Moves the bytes to a buffer of twice the size, up to `max` bytes. Returns false if there are already `max` bytes.
     pub(crate) fn grow(&mut self, max: usize) -> bool {
         let bytes = self.bytes();
         if bytes.len() >= max {
@@ -76,21 +76,21 @@ impl ReadBuffer {
         true
     }
 
-    /// Takes all bytes out and gives the buffer back.
+    /// Copies out the unconsumed bytes and returns the buffer to the pool.
     pub(crate) fn into_bytes(self, buffers: &ReadBufferPool) -> Bytes {
         let bytes = Bytes::copy_from_slice(self.bytes());
         self.return_to_pool(buffers);
         bytes
     }
 
-    /// Throws the bytes away and gives the buffer back.
+    /// Discards the unconsumed bytes and returns the buffer to the pool.
     pub(crate) fn return_to_pool(self, buffers: &ReadBufferPool) {
         if let Some(buffer) = self.buffer {
             buffers.put(buffer);
         }
     }
 
-    /// Gives the buffer back if it is empty.
+    /// Returns the buffer to the pool if it is empty.
     pub(crate) fn release_if_empty(&mut self, buffers: &ReadBufferPool) {
         if self.is_empty()
             && let Some(buffer) = self.buffer.take()

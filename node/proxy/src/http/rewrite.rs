@@ -1,7 +1,7 @@
-//! Changes that a route makes to messages: to the path of requests, and to the fields of requests and responses.
+//! Header and path rewriting: the changes that a route makes to request paths, and to request and response headers.
 //!
-//! Everything that could make two readers disagree about a message is refused when the route is compiled: fields that
-//! frame the message or concern one connection, and values of more than one line. Pure.
+//! Anything that could make two parsers disagree about a message is rejected when the route is compiled: framing
+//! headers, hop-by-hop headers, and multi-line values. Pure.
 
 use http::{HeaderName, HeaderValue};
 use regex::bytes::Regex;
@@ -18,34 +18,34 @@ use crate::{
     tls::client::Identity,
 };
 
-/// Longest value of one field, in bytes. Servers accept 8 KiB for all fields together (Apache, nginx).
+/// Longest header value, in bytes. Servers accept 8 KiB for all headers together (Apache, nginx).
 const VALUE_BYTES_MAX: usize = 4 * 1024;
-/// Most changes of fields per message. A head may have a hundred fields, so this leaves room for those of clients and
-/// endpoints.
+/// Maximum number of header changes per message. A message may have a hundred headers, so this leaves enough for those
+/// of clients and endpoints.
 const EDITS_MAX: usize = 50;
 
-/// Why a change of messages, or an answer of a route, cannot be used.
+/// Why a route's header change, path rewrite, direct response or redirect is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum EditError {
-    #[error("`{0}` is not the name of a field")]
+    #[error("`{0}` is not a valid header name")]
     Name(String),
-    #[error("`{0}` is about framing or the connection, and not for a route to change")]
+    #[error("`{0}` is a framing or hop-by-hop header, which a route cannot change")]
     Framing(String),
     #[error(
-        "the value of `{0}` is not one line of visible ASCII, without space around it, of {VALUE_BYTES_MAX} bytes at most"
+        "the value of `{0}` must be one line of visible ASCII, at most {VALUE_BYTES_MAX} bytes, without surrounding whitespace"
     )]
     Value(String),
     #[error("{0}")]
     Secret(String),
-    #[error("{0} changes of fields; at most {EDITS_MAX}")]
+    #[error("{0} header changes; at most {EDITS_MAX} are allowed")]
     TooMany(usize),
     #[error("the prefix `{0}` is not a path such as `/v1`")]
     Prefix(String),
-    #[error("{0} is not the status of a {1}")]
+    #[error("{0} is not a valid status for a {1}")]
     Status(u16, &'static str),
-    #[error("a {0} has no body")]
+    #[error("a {0} response cannot have a body")]
     Body(u16),
-    #[error("a redirect to where the request was is a loop")]
+    #[error("a redirect to the same URL would loop")]
     Loop,
     #[error("`{0}` is not `http` or `https`")]
     Scheme(String),
@@ -53,11 +53,11 @@ pub(crate) enum EditError {
     Host(String),
     #[error("`{0}` is not a path")]
     Path(String),
-    #[error("the pattern `{0}` for the path: {1}")]
+    #[error("invalid path pattern `{0}`: {1}")]
     Pattern(String, String),
 }
 
-/// What the client asked, as values of fields can say it.
+/// A property of the request that can be substituted into a header value, such as `{client_ip}`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Variable {
     ClientIp,
@@ -81,14 +81,15 @@ const VARIABLES: [(&str, Variable); 8] = [
     ("{scheme}", Variable::Scheme),
 ];
 
-/// A part of a value.
+/// A part of a header value template.
 #[derive(Debug, PartialEq, Eq)]
 enum TemplatePart {
     Text(Box<str>),
     Variable(Variable),
 }
 
-/// The parts of a value; empty if it says nothing of the request. Braces around anything else are text.
+/// Splits a header value into text and variables; empty if it has no variables. Braces around anything else are literal
+/// text.
 fn parse_template(mut value: &str) -> Vec<TemplatePart> {
     let next = |text: &str| {
         let found =
@@ -138,7 +139,7 @@ fn variable_value<'a>(
 pub(crate) struct SecretHeaders(Vec<(Box<str>, SecretValue)>);
 
 impl SecretHeaders {
-    /// Takes those of `headers` that refer to a secret.
+    /// Resolves those of `headers` whose values refer to a secret.
     pub(crate) fn compile<'a>(
         headers: impl Iterator<Item = &'a (String, String)>,
     ) -> Result<Self, EditError> {
@@ -162,23 +163,23 @@ impl SecretHeaders {
     }
 }
 
-/// Changes to the fields of a message.
+/// Changes to the headers of a request or response.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct HeaderEdits {
-    /// Fields to remove. Those that are set are removed first as well.
+    /// Headers to remove. Includes the headers that are set, which are removed first.
     to_remove: Vec<HeaderName>,
-    /// Fields to add, with their values.
+    /// Headers to add, with their values.
     to_add: Vec<(Box<str>, Box<str>)>,
-    /// Headers to add after those in `put`.
+    /// Headers to add after those in `to_add`.
     secrets: SecretHeaders,
-    /// For requests: the parts of each value in `put`.
+    /// For requests: the parsed template of each value in `to_add`.
     templates: Vec<Vec<TemplatePart>>,
-    /// For requests: each name in `gone`, `put` and `secrets`, once.
+    /// For requests: the distinct names in `to_remove`, `to_add` and `secrets`.
     protected: Vec<Box<str>>,
 }
 
 impl HeaderEdits {
-    /// Changes to requests, whose values may say what the client asked.
+    /// Compiles changes to request headers, whose values may contain variables.
     pub(crate) fn compile_for_requests(config: &EditConfig) -> Result<HeaderEdits, EditError> {
         let edits = HeaderEdits::compile(config)?;
         let templates = edits.to_add.iter().map(|(_, value)| parse_template(value)).collect();
@@ -217,7 +218,7 @@ impl HeaderEdits {
         self.to_remove.is_empty() && self.to_add.is_empty() && self.secrets.is_empty()
     }
 
-    /// Whether a field of that name is added or removed.
+    /// Whether a header with this name is added or removed.
     pub(crate) fn modifies(&self, name: &str) -> bool {
         self.to_remove.iter().any(|removed| removed == name)
             || self.to_add.iter().any(|(added, _)| added.eq_ignore_ascii_case(name))
@@ -239,7 +240,7 @@ impl HeaderEdits {
         self.secrets.for_each(|name, value| head.add(name, &[value]));
     }
 
-    /// A header whose placeholders leave it empty is not sent, as in nginx.
+    /// Applies the changes to a request. As in nginx, a header that is empty after placeholder expansion is not sent.
     pub(crate) fn apply_to_request(
         &self,
         request: &mut Head,
@@ -276,7 +277,7 @@ impl HeaderEdits {
     }
 }
 
-/// Checks that a field may be put on a message, and returns its name and value.
+/// Checks that a header may be added to a message, and returns its name and value.
 pub(crate) fn validate_header(name: &str, value: &str) -> Result<(Box<str>, Box<str>), EditError> {
     parse_editable_name(name)?;
     let is_valid = value.len() <= VALUE_BYTES_MAX
@@ -286,8 +287,8 @@ pub(crate) fn validate_header(name: &str, value: &str) -> Result<(Box<str>, Box<
     if is_valid { Ok((name.into(), value.into())) } else { Err(EditError::Value(name.to_owned())) }
 }
 
-/// Parses the name of a field that a route may change. Refused are fields that concern this hop alone, or decide where
-/// a message ends or whom it is for (RFC 9110 §7.6.1, RFC 9112 §6).
+/// Parses the name of a header that a route may change. Rejects hop-by-hop headers, and those that determine a
+/// message's framing or destination (RFC 9110 §7.6.1, RFC 9112 §6).
 fn parse_editable_name(name: &str) -> Result<HeaderName, EditError> {
     let parsed = HeaderName::from_bytes(name.as_bytes()).map_err(|_| EditError::Name(name.to_owned()))?;
     if is_editable(&parsed) { Ok(parsed) } else { Err(EditError::Framing(name.to_owned())) }
@@ -298,14 +299,14 @@ pub(crate) fn is_editable(name: &HeaderName) -> bool {
     head::header_kind(name).is_editable(name)
 }
 
-/// A change to the path of requests.
+/// A rewrite of the request path.
 #[derive(Debug, Default)]
 pub(crate) struct Rewrite {
-    /// The prefix to remove, without a `/` at its end.
+    /// The prefix to remove, without a trailing `/`.
     strip: Option<Box<str>>,
-    /// The prefix to put in front, without a `/` at its end.
+    /// The prefix to prepend, without a trailing `/`.
     add: Option<Box<str>>,
-    /// A part of the path, and what takes its place.
+    /// A pattern to match in the path, and its replacement.
     replace: Option<(Regex, Box<[u8]>)>,
 }
 
@@ -340,8 +341,8 @@ impl Rewrite {
         self.strip.is_none() && self.add.is_none() && self.replace.is_none()
     }
 
-    /// Rewrites a normalised path, and the client's spelling of it in `original`. That spelling is dropped if it would no
-    /// longer be equivalent. Refuses a path that some target would read as leading out of the new prefix.
+    /// Rewrites a normalised path, and the client's original form of it in `original`. The original is dropped if it
+    /// would no longer be equivalent. Rejects a path that some target would interpret as escaping the new prefix.
     pub(crate) fn apply_normalized(
         &self,
         head: &mut Head,
@@ -387,7 +388,7 @@ impl Rewrite {
         if (self.strip.is_some() || self.add.is_some()) && path::escapes_root(rest) {
             return Err(BadRequest::PathEscapesPrefix);
         }
-        // Some targets would take the segment after the prefix for a host.
+        // Some targets would interpret the segment after the prefix as a host.
         if self.add.is_none() && rest.len() < current.len() && path::has_empty_first_segment(rest) {
             return Err(BadRequest::AmbiguousPath);
         }
@@ -416,7 +417,7 @@ impl Rewrite {
         Ok(replaced)
     }
 
-    /// Changes the path of a request byte by byte, without any check. A target that is no path (`*`) stays as it is.
+    /// Rewrites the request path bytewise, without any checks. A request target that is not a path (`*`) is left unchanged.
     pub(crate) fn apply(&self, head: &mut Head) {
         let target = head.path_and_query();
         if !target.starts_with('/') {
@@ -437,15 +438,15 @@ impl Rewrite {
     }
 }
 
-/// Replaces the first match in a path. `None`: the path stays as it is.
+/// Replaces the first match in a path. `None`: the path is unchanged.
 fn replace(path: &str, pattern: &Regex, text: &[u8]) -> Option<String> {
     let std::borrow::Cow::Owned(path) = pattern.replace(path.as_bytes(), text) else { return None };
-    // Both are ASCII, and stay so unless a pattern takes a character of two bytes apart: then the request goes on as it was.
+    // The result is valid UTF-8 unless the pattern splits a multi-byte character; the path is then left unchanged.
     let path = String::from_utf8(path).ok()?;
     Some(if path.starts_with('/') { path } else { format!("/{path}") })
 }
 
-/// Whether this is a path as it stands in a request line (RFC 3986 §3.3), perhaps with a query.
+/// Whether this is a valid path for a request line (RFC 3986 §3.3), optionally with a query.
 pub(crate) fn is_path(path: &str) -> bool {
     path.starts_with('/')
         && path.len() <= VALUE_BYTES_MAX

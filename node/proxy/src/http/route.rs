@@ -1,4 +1,4 @@
-//! The routes of one app, compiled: they decide which pool takes a request.
+//! The compiled routes of one app, which select the pool for a request.
 //!
 //! Routes match the normalised path (see `path`), unless the app has raw paths. Pure.
 
@@ -29,30 +29,30 @@ pub(crate) use pool_cookie::PoolCookie;
 use spellings::Spellings;
 pub(crate) use split::Split;
 
-/// The name of the pool that takes requests that no route claims.
+/// The name of the pool for requests that match no route.
 pub(crate) const DEFAULT_POOL: &str = "default";
 
-/// Longest host that routes look at, in bytes. A DNS name has at most 253 characters (RFC 1035 §2.3.4), so a longer
-/// host matches no route.
+/// Maximum host length for routing, in bytes. A DNS name has at most 253 characters (RFC 1035 §2.3.4), so a longer host
+/// matches no route that has a host condition.
 pub(crate) const HOST_BYTES_MAX: usize = 255;
 
 /// Routes, compiled against the pools of one generation.
 ///
-/// Routes are filed by host, each list in file order. The cost of a choice therefore depends on how many routes share
+/// Routes are indexed by host, each list in file order. The cost of a lookup therefore depends on how many routes share
 /// the request's host, and not on how many hosts there are.
 #[derive(Debug)]
 pub(crate) struct Router {
     /// The rules in file order. The lists below hold indexes into this one.
     rules: Vec<Rule>,
-    /// Rules for a whole host name.
+    /// Rules for an exact host name.
     exact: HashMap<Box<str>, Vec<usize>>,
-    /// Rules for `*.example.com`, filed under `example.com`.
+    /// Rules for `*.example.com`, keyed by `example.com`.
     by_suffix: HashMap<Box<str>, Vec<usize>>,
-    /// Rules for `api.*`, filed under `api`.
+    /// Rules for `api.*`, keyed by `api`.
     by_prefix: HashMap<Box<str>, Vec<usize>>,
-    /// Rules that name no host.
+    /// Rules without a host condition.
     any_host: Vec<usize>,
-    /// The index of the pool for requests that no route claims, if there is one.
+    /// The index of the pool for requests that match no route, if there is one.
     default: Option<usize>,
     accepts_connect: bool,
     /// Whether any route has a condition that may depend on the path.
@@ -61,27 +61,27 @@ pub(crate) struct Router {
     has_per_route_rate_limit: bool,
 }
 
-/// Where a request goes, and what is done with it.
+/// The result of routing a request: its destination, and the filters to apply.
 #[derive(Clone, Copy)]
 pub(crate) struct Route<'a> {
-    /// The index of the route in file order. `None`: no route claimed the request, and the pool `default` takes it.
+    /// The index of the route in file order. `None` if no route matched and the request goes to the pool `default`.
     pub(crate) index: Option<usize>,
     pub(crate) destination: RouteDestination<'a>,
     pub(crate) route_filters: Option<&'a RouteFilters>,
 }
 
-/// The destination of a request: a pool, or an answer of the route itself.
+/// The destination of a request: a pool, or a direct response.
 #[derive(Clone, Copy)]
 pub(crate) enum RouteDestination<'a> {
     /// A pool, by its index in the list given to [`Router::compile`].
     Pool(usize),
     /// One of several pools, chosen by weight.
     Split(&'a Split),
-    /// An answer without an endpoint.
+    /// A fixed response or a redirect.
     DirectResponse(&'a DirectResponse),
 }
 
-/// Everything that a route does besides forwarding. Most routes have no treatment.
+/// The timeout, path rewrite, header edits and mirror of a route. Most routes have none.
 #[derive(Debug, Default)]
 pub(crate) struct RouteFilters {
     pub(crate) timeout: Option<Duration>,
@@ -91,26 +91,26 @@ pub(crate) struct RouteFilters {
     pub(crate) mirror: Option<Mirror>,
 }
 
-/// Why routes cannot be used.
+/// Why a route failed to compile.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CompileError {
-    #[error("route `{route}`: there is no pool `{pool}`")]
+    #[error("route `{route}`: unknown pool `{pool}`")]
     UnknownPool { route: String, pool: String },
-    #[error("route `{route}`: no pool has any weight")]
+    #[error("route `{route}`: at least one pool must have a non-zero weight")]
     NoWeight { route: String },
-    #[error("route `{route}`: `{host}` is no host name, and neither `*.` nor `.*` with one")]
+    #[error("route `{route}`: invalid host `{host}`: expected a host name, `*.NAME` or `NAME.*`")]
     Host { route: String, host: String },
     #[error("route `{route}`: `{method}` is not an HTTP method")]
     Method { route: String, method: String },
     #[error("route `{route}`: the path `{path}` does not start with `/`")]
     Path { route: String, path: String },
-    #[error("route `{route}`: the pattern `{pattern}`: {reason}")]
+    #[error("route `{route}`: invalid regex `{pattern}`: {reason}")]
     Pattern { route: String, pattern: String, reason: String },
-    #[error("route `{route}`: the rule cannot be: {reason}")]
+    #[error("route `{route}`: invalid expression: {reason}")]
     Expression { route: String, reason: String },
     #[error("route `{route}`: {error}")]
     Edit { route: String, error: EditError },
-    #[error("route `{route}`: CONNECT leads to a pool, and has no path and no copies")]
+    #[error("route `{route}`: a CONNECT route must forward to a pool, and cannot have a path or a mirror")]
     Connect { route: String },
 }
 
@@ -120,7 +120,7 @@ struct Rule {
     path: Option<PathCondition>,
     methods: Vec<Method>,
     accepts_connect: bool,
-    /// Conditions beyond host, path and method. On the heap, because most routes have none.
+    /// Conditions other than host, path and method. Boxed, because most routes have none.
     matchers: Option<Box<Matchers>>,
     action: RuleAction,
     route_filters: Option<Box<RouteFilters>>,
@@ -129,12 +129,12 @@ struct Rule {
 #[derive(Debug)]
 struct PathCondition {
     path: PathMatcher,
-    /// Whether the configured path has escapes, so that even a plain path may equal it in another spelling.
+    /// Whether the configured path has percent-escapes, so that it may match even a request path that has none.
     has_escapes: bool,
     spellings: Spellings,
 }
 
-/// The form of the paths that a router is given.
+/// Whether a router matches normalised or raw paths.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PathForm {
     Normalized,
@@ -182,7 +182,7 @@ impl Router {
                 let lower = super::ip_host::normalize(host);
                 let (name, list) = match (lower.strip_prefix("*."), lower.strip_suffix(".*")) {
                     (Some(suffix), _) => (without_trailing_dot(suffix), &mut router.by_suffix),
-                    // `api.*` has an open end, so there is no dot of a full name to remove.
+                    // `api.*` ends in a wildcard, so there is no trailing dot to remove.
                     (None, Some(prefix)) => (prefix, &mut router.by_prefix),
                     (None, None) => (without_trailing_dot(&lower), &mut router.exact),
                 };
@@ -219,8 +219,8 @@ impl Router {
         self.accepts_connect
     }
 
-    /// The first route in file order that claims the request, else the pool `default`, else `None` (a 404). A CONNECT
-    /// is claimed only by routes made for it.
+    /// Returns the first matching route in file order, else the pool `default`, else `None` (a 404). CONNECT matches
+    /// only routes that accept it.
     pub(crate) fn route(&self, request: &RouteRequest<'_>) -> Option<Route<'_>> {
         let mut first = self.first_match(&self.any_host, usize::MAX, request);
         if self.any_host.len() < self.rules.len() {
@@ -244,12 +244,12 @@ impl Router {
         }
     }
 
-    /// The treatment of the route at this index; `None` if it has none.
+    /// The filters of the route at this index; `None` if it has none.
     pub(crate) fn route_filters(&self, index: usize) -> Option<&RouteFilters> {
         self.rules.get(index)?.route_filters.as_deref()
     }
 
-    /// Like [`Router::first_match`], for all rules that name the request's host.
+    /// Like [`Router::first_match`], for all rules whose host condition matches the request.
     fn first_match_by_host(&self, mut first: usize, request: &RouteRequest<'_>) -> usize {
         let mut lower = [0; HOST_BYTES_MAX];
         let Some(host) = normalize_host(request.host_name(), &mut lower) else { return first };
@@ -276,7 +276,7 @@ impl Router {
 }
 
 impl Route<'_> {
-    /// The pool that the route leads to; `None` if it has several, or answers by itself.
+    /// The route's pool; `None` for a split or a direct response.
     pub(crate) fn pool(&self) -> Option<usize> {
         match self.destination {
             RouteDestination::Pool(pool) => Some(pool),
@@ -402,7 +402,7 @@ impl RouteFilters {
     }
 }
 
-/// Whether this is a host name, perhaps with `*.` before it or `.*` behind it.
+/// Whether `host` is a host name, optionally with a leading `*.` or a trailing `.*`.
 pub(crate) fn is_host_pattern(host: &str) -> bool {
     match host.strip_suffix(".*") {
         Some(prefix) if !host.starts_with("*.") => is_host_name(prefix),
@@ -426,8 +426,8 @@ fn is_host_name(name: &str) -> bool {
     }
 }
 
-/// The host in lower case, without allocating; an IPv6 address in its canonical form. `None`: it is longer than any host
-/// name.
+/// Returns the host in lower case without allocating, or an IPv6 address in its canonical form. Returns `None` if it is
+/// longer than any valid host name.
 pub(crate) fn normalize_host<'a>(host: &'a str, buffer: &'a mut [u8; HOST_BYTES_MAX]) -> Option<&'a str> {
     if host.starts_with('[') {
         return super::ip_host::normalize_into(host, buffer);

@@ -1,7 +1,7 @@
-//! Moves the rest of a large request or response inside the kernel (splice(2)), where neither side uses TLS.
+//! Forwards the rest of a large request or response body with splice(2), if neither side uses TLS.
 //!
-//! Only long stretches of a body of known length are moved this way. Everything that has to be looked at is read and
-//! written by `body`. The two take turns, because only a real read can tell an empty socket from its end.
+//! Only long runs of a body of known length are spliced. Everything that must be parsed is read and written by `body`.
+//! The two alternate, because only a real read can distinguish an empty socket from EOF.
 
 use std::{
     io,
@@ -17,29 +17,28 @@ use crate::{
     tcp::pipe::{Pipe, PipePool},
 };
 
-/// Smallest stretch of a body that is moved inside the kernel, in bytes. Copying this much costs about as much as two
-/// system calls and a pipe.
+/// Minimum number of body bytes that are spliced. Copying this much costs about as much as two system calls and a pipe.
 pub(super) const BYTES_MIN: u64 = 24 * 1024;
-/// How many bytes one body moves before other connections get their turn.
+/// How many bytes one body splices before it yields to other connections.
 const YIELD_AFTER_BYTES: u64 = 1024 * 1024;
 
-/// How much of a body has been moved.
+/// How much of a body has been spliced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SpliceProgress {
-    /// The body was moved to its end.
+    /// The body was spliced to its end.
     Complete,
     /// More of the body is left, and the next bytes must be read normally.
     Partial,
 }
 
-/// The part of a body that is still to come.
+/// The part of a body that has not been read from its socket yet.
 pub(crate) struct RemainingBody<'a> {
     pub(super) from: &'a TcpStream,
     pub(super) body: &'a mut BodyDecoder,
     pub(super) received: &'a LocalCounter,
 }
 
-/// A body on its way from one socket to the other.
+/// Splices one body from a source socket to a destination socket.
 struct Splice<'a> {
     pipes: &'a PipePool,
     from: &'a TcpStream,
@@ -58,7 +57,7 @@ pub(super) fn poll_send<S: BodySource, W: BodyIo>(
     sent: &LocalCounter,
 ) -> Poll<Result<(), TransferError>> {
     loop {
-        // Bytes that are already in a pipe go out before anything else is read.
+        // Bytes that are already in a pipe are sent before anything else is read.
         if out.pipe.is_none() {
             match out.poll_write_message(cx, source, to, sent) {
                 Poll::Ready(Ok(())) if !out.is_complete() => {}
@@ -83,7 +82,7 @@ pub(super) fn poll_send<S: BodySource, W: BodyIo>(
 }
 
 impl Splice<'_> {
-    /// Moves as much as possible. `out` holds a pipe only while there are bytes in it.
+    /// Splices as much as possible. `out` holds a pipe only while there are bytes in it.
     fn poll(
         &self,
         cx: &mut Context<'_>,

@@ -1,4 +1,4 @@
-//! Requests that the proxy sends by itself: copies, further legs of hedged requests, and questions to services.
+//! Requests that the proxy originates: mirrored requests, hedged attempts, and calls by auth providers and filters.
 
 use std::{
     future::poll_fn,
@@ -16,15 +16,14 @@ use super::{
 };
 use crate::{generation::state::WorkerConfig, worker::Worker};
 
-/// The sender of a request by the proxy itself. All of the body is there from the start, and interim responses are
-/// ignored.
+/// The request source of a subrequest. The whole body is available from the start, and interim responses are ignored.
 pub(super) struct SubrequestBody<'a, G> {
     body: &'a [u8],
     poll_cancelled: G,
 }
 
 impl<'a, G: FnMut(&mut Context<'_>) -> Poll<()>> SubrequestBody<'a, G> {
-    /// `gone`: ready once the answer is no longer wanted.
+    /// `poll_cancelled` is ready once the response is no longer needed.
     pub(super) fn new(body: &'a [u8], poll_cancelled: G) -> Self {
         SubrequestBody { body, poll_cancelled }
     }
@@ -66,35 +65,35 @@ impl<G: FnMut(&mut Context<'_>) -> Poll<()>> RequestSource for SubrequestBody<'_
     }
 }
 
-/// A request that belongs to no connection of a client.
+/// A request that the proxy originates, independent of any client connection.
 pub(super) struct Subrequest<'a> {
-    /// The index of the pool that is asked.
+    /// The index of the pool that the request is sent to.
     pub(super) pool: usize,
     pub(super) request: &'a Head,
-    /// The outgoing message. The head of the request is already in it, as text.
+    /// The outgoing message, which already contains the serialised request head.
     pub(super) writer: MessageWriter,
     pub(super) body: &'a [u8],
     pub(super) has_body: bool,
-    /// Whether asking twice does no more than asking once.
+    /// Whether the request is safe to send twice (RFC 9110 §9.2.2).
     pub(super) is_idempotent: bool,
-    /// How long all of it may take, from now on.
+    /// Timeout for the whole subrequest, including the response body.
     pub(super) timeout: Duration,
-    /// Largest body of a response that is read to its end, in bytes.
+    /// Maximum size of a response body that is read to its end, in bytes.
     pub(super) response_bytes_max: u64,
 }
 
-/// The response to an [`Subrequest`], without its body.
+/// The response to a [`Subrequest`], without its body.
 pub(super) struct SubrequestResponse {
     pub(super) response: Head,
-    /// The trailers, as field lines.
+    /// The trailers, as serialised header lines.
     pub(super) trailers: Vec<u8>,
     /// Whether the body was read to its end.
     pub(super) is_complete: bool,
 }
 
 impl Subrequest<'_> {
-    /// Asks the pool, and hands over the body of the response piece by piece. `None`: the response is none that a request
-    /// can have.
+    /// Sends the request, and passes each chunk of the response body to `on_chunk`. Returns `None` if the response has
+    /// invalid framing or is a 101.
     pub(super) async fn run(
         self,
         worker: &Worker,

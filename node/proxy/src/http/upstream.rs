@@ -1,12 +1,11 @@
-//! Sends a request to an endpoint and reads the head of the response: chooses, connects, sends, and sends again where
-//! that is safe.
+//! Sends a request upstream and reads the response head: picks an endpoint, connects, sends, and retries where that is
+//! safe.
 //!
-//! A request is executed once. It is sent again only if it is idempotent (RFC 9110 §9.2.2), or if no endpoint has acted
-//! on it: none of it has left, or the endpoint says so (RFC 9113 §8.7). Every other repetition must be set by the user,
-//! see [`crate::upstream::retry`].
+//! A request is executed at most once. It is retried automatically only if it is idempotent (RFC 9110 §9.2.2), or if no
+//! endpoint has processed it: none of it was sent, or the endpoint reports it as unprocessed (RFC 9113 §8.7). Any other
+//! retry must be configured by the user, see [`crate::upstream::retry`].
 //!
-//! The sender of the request is a [`RequestSource`]. Everything here is the same for clients and for requests of the proxy
-//! itself.
+//! A request comes from a [`RequestSource`], so the same code serves client requests and the proxy's own subrequests.
 
 use std::{
     future::poll_fn,
@@ -54,51 +53,52 @@ use failure::AttemptError;
 use private::Lease;
 use replay_body::ReplayBody;
 
-/// The sender of a request, who also waits for its response.
+/// The originator of an upstream request: supplies the request body and receives interim (1xx) responses.
 pub(crate) trait RequestSource: BodySource {
-    /// Ready once the sender no longer waits for the response. Called only while its body is not being read.
+    /// Ready once the originator has stopped waiting for the response. Called only while the body is not being read.
     fn poll_disconnected(&mut self, cx: &mut Context<'_>) -> Poll<()>;
-    /// Tells the sender of an interim response.
+    /// Forwards an interim (1xx) response to the originator.
     fn send_interim(&mut self, response: &mut Head);
-    /// Tells the sender that its body is wanted now.
+    /// Signals the originator to send the request body (`100 Continue`).
     fn send_continue(&mut self);
-    /// Says that the endpoint takes trailers even behind a body of known length.
+    /// Signals that the upstream connection accepts trailers even after a body of known length.
     fn expect_trailers(&mut self) {}
-    /// Writes what [`RequestSource::send_interim`] and [`RequestSource::send_continue`] have put down for the sender.
+    /// Writes the responses queued by [`RequestSource::send_interim`] and [`RequestSource::send_continue`].
     fn poll_flush_interim(&mut self, cx: &mut Context<'_>) -> Poll<()>;
 }
 
-/// A request that is ready to be sent.
+/// A request that is ready to be sent upstream.
 pub(crate) struct UpstreamRequest<'a> {
-    /// The index of the pool that takes the request.
+    /// The index of the pool that serves the request.
     pub(crate) pool: usize,
-    /// The hash that a hashing strategy chooses the endpoint by; `None` for all others.
+    /// The hash by which a hash-based balancer picks the endpoint; `None` for other balancers.
     pub(crate) hash_key: Option<u64>,
     pub(crate) request: &'a Head,
-    /// The outgoing message. The head of the request is already in it, as text.
+    /// The writer for the request. It already contains the request head, serialized as HTTP/1.1.
     pub(crate) request_writer: &'a mut MessageWriter,
-    /// Where the head of the response is put.
+    /// Receives the response head.
     pub(crate) response: &'a mut Head,
     pub(crate) has_body: bool,
-    /// Whether all of the request is in `up`, and sending it twice does no more than sending it once.
+    /// Whether the request is idempotent and entirely contained in `request_writer`.
     pub(crate) is_replayable: bool,
-    /// Whether sending the request twice does no more than sending it once (RFC 9110 §9.2.2).
+    /// Whether sending the request twice has the same effect as sending it once (RFC 9110 §9.2.2).
     pub(crate) is_idempotent: bool,
-    /// Whether the sender waits for `100 Continue` before it sends the body.
+    /// Whether the client waits for `100 Continue` before it sends the body.
     pub(crate) expects_continue: bool,
-    /// The endpoints that were already asked for a hedged request; `None` for all others.
+    /// The endpoints already tried for a hedged request; `None` if the request is not hedged.
     pub(crate) tried: Option<&'a TriedEndpoints>,
-    /// Where the log finds the endpoints that were asked.
+    /// Records the attempted endpoints for the access log.
     pub(crate) attempt_log: Option<&'a AttemptLog>,
-    /// The client that keeps the connection after an NTLM or Negotiate login; `None`: the connection is closed then.
+    /// The client that owns the upstream connection after an NTLM or Negotiate login. If `None`, such a connection is
+    /// closed.
     pub(crate) owner: Option<ConnectionOwner<'a>>,
 }
 
-/// An endpoint that has answered. The head of its response was read, and the body is next on the link.
+/// An upstream response whose head has been read. Its body is the next data on `conn`.
 pub(crate) struct UpstreamResponse {
     pub(crate) conn: UpstreamConn,
     pub(crate) in_flight: InFlight,
-    /// How much of the request the endpoint has taken.
+    /// How far the request had been sent when the response head arrived.
     pub(crate) upload: UploadState,
     /// Whether the rest of the request body is still forwarded after the response has ended.
     pub(crate) finishes_upload: bool,
@@ -107,12 +107,12 @@ pub(crate) struct UpstreamResponse {
 }
 
 impl UpstreamResponse {
-    /// Returns the connection to its pool or owner if it may carry another request, and closes it otherwise. `goes_on`:
-    /// the response was read to its end and does not end the connection.
+    /// Returns the connection to its pool or owner if it is reusable, and closes it otherwise. `keep_alive`: the
+    /// response was read completely and does not close the connection.
     pub(crate) fn release(self, worker: &Worker, keep_alive: bool) {
         let UpstreamResponse { mut conn, in_flight, upload, lease, .. } = self;
         conn.read_buf.release_if_empty(&worker.buffers);
-        // Bytes behind the response belong to no request, so such a connection is closed.
+        // Bytes after the response belong to no request, so such a connection is closed.
         let is_reusable = keep_alive && upload == UploadState::Done && conn.read_buf.is_empty();
         match lease {
             Some(mut lease) => lease.release(&in_flight.0, (is_reusable || conn.is_http2()).then_some(conn)),
@@ -122,21 +122,21 @@ impl UpstreamResponse {
     }
 }
 
-/// How far the sending of a request is.
+/// The progress of sending a request upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum UploadState {
-    /// The client keeps the body until it is asked for it.
+    /// The client holds back the body until it receives `100 Continue`.
     AwaitingContinue,
     /// The request is being sent.
     Sending,
-    /// All of the request is sent.
+    /// The whole request has been sent.
     Done,
-    /// The endpoint takes no more of the request, but it may have answered all the same.
+    /// Writing to the endpoint failed. It may still have sent a response.
     Aborted,
 }
 
-/// Finds an endpoint, sends it the request, and reads the head of its response.
-#[expect(clippy::manual_async_fn, reason = "that has room for its arguments twice")]
+/// Picks an endpoint, sends the request, and reads the response head, retrying where allowed.
+#[expect(clippy::manual_async_fn, reason = "an async fn stores its arguments twice")]
 pub(crate) fn send_upstream<F: RequestSource>(
     worker: &Worker,
     worker_config: &WorkerConfig,
@@ -155,7 +155,7 @@ pub(crate) fn send_upstream<F: RequestSource>(
             let is_reused = state.pooled.is_some();
             let Some(mut conn) = state.get_connection(deadline, &req).await? else { continue };
             if conn.is_http2() && req.request.method() == b"CONNECT" {
-                return Err(ProxyError::Upstream("no CONNECT is sent to an endpoint in HTTP/2\n"));
+                return Err(ProxyError::Upstream("CONNECT is not supported for HTTP/2 endpoints\n"));
             }
             source.start_attempt(conn.is_http2() && req.has_body);
             let required_protocol = state.required_protocol;
@@ -163,20 +163,20 @@ pub(crate) fn send_upstream<F: RequestSource>(
                 send(worker, worker_config, deadline, &mut req, required_protocol, &mut source, &mut conn)
                     .await;
             if req.has_body && !conn.is_http2() {
-                // The body's beginning lies behind the head as HTTP/1.1 text, so the request can no longer go in
-                // HTTP/2.
+                // The start of the body is now buffered after the head in HTTP/1.1 framing, so a retry can no longer
+                // use HTTP/2.
                 state.require_protocol(UpstreamProtocol::Http1);
             }
             match sent {
                 Ok(upload) if !state.should_retry_status(&req) => break (conn, upload),
-                // Nothing of this answer went to the client. The connection is closed with it.
+                // No part of this response has reached the client. It is dropped along with its connection.
                 Ok(_) => {}
                 Err(failure) => {
                     if matches!(failure, AttemptError::Http1Required { .. }) {
                         state.picked.in_flight.0.mark_http1_required(worker.clock.now());
                         state.require_protocol(UpstreamProtocol::Http1);
                     }
-                    // On a shared connection, what was sent has been kept and can be sent again.
+                    // On a multiplexed connection, the body sent so far is buffered and can be replayed.
                     let can_resend = req.can_resend() || conn.is_http2() && source.can_replay();
                     let may_be_stale = is_reused && !state.is_retry;
                     if can_resend
@@ -200,27 +200,27 @@ pub(crate) fn send_upstream<F: RequestSource>(
     }
 }
 
-/// Where a request stands among its attempts.
+/// The state of a request across its upstream attempts.
 struct RetryState<'a> {
     worker: &'a Worker,
     worker_config: &'a WorkerConfig,
     retries: RetryPolicy<'a>,
     attempts: Attempts<'a>,
     picked: PickedEndpoint,
-    /// An open connection to the chosen endpoint; `None`: a new one is made.
+    /// An open connection to the picked endpoint; `None` if a new one must be opened.
     pooled: Option<UpstreamConn>,
     /// Present if the request needs a connection that is private to its client.
     lease: Option<Box<Lease>>,
     required_protocol: UpstreamProtocol,
-    /// Number of the present attempt, from 1.
+    /// The number of the current attempt, starting at 1.
     attempt_number: u32,
     is_retry: bool,
-    /// How often the request was sent again because no endpoint had looked at it.
+    /// How many times the request was resent immediately, outside of the configured retries, because that was safe.
     transparent_retries: u32,
 }
 
 impl<'a> RetryState<'a> {
-    /// Chooses the first endpoint.
+    /// Picks the first endpoint, and checks out an open connection to it if there is one.
     async fn start<F: RequestSource>(
         worker: &'a Worker,
         worker_config: &'a WorkerConfig,
@@ -293,7 +293,7 @@ impl<'a> RetryState<'a> {
         self.attempts.require_protocol(required_protocol);
     }
 
-    /// A connection to the chosen endpoint. `None`: it was not had, and there is another chance.
+    /// Returns a connection to the picked endpoint. `None`: no connection was established, and the caller should try again.
     async fn get_connection(
         &mut self,
         deadline: &mut Deadline,
@@ -303,7 +303,7 @@ impl<'a> RetryState<'a> {
             self.worker_config.local.metrics.pool_hit.inc();
             return Ok(Some(conn));
         }
-        // On the heap: the future is large, and seldom needed where connections are reused.
+        // Boxed: the future is large, and rarely needed when connections are reused.
         Box::pin(self.connect(deadline, req)).await
     }
 
@@ -350,7 +350,7 @@ impl<'a> RetryState<'a> {
         deadline.timer.deadline()
     }
 
-    /// Goes on to the next endpoint, after a pause.
+    /// Waits for the backoff delay, then picks the endpoint for the next attempt.
     async fn retry_after_backoff(&mut self, deadline: &mut Deadline) -> Result<(), ProxyError> {
         self.retries.backoff(self.worker, deadline, self.attempt_number).await?;
         (self.attempt_number, self.is_retry) = (self.attempt_number + 1, true);
@@ -362,12 +362,12 @@ impl<'a> RetryState<'a> {
         Ok(())
     }
 
-    /// Goes on with the same endpoint over another connection: it has not looked at the request.
+    /// Prepares a transparent retry: the same endpoint over another connection, without backoff.
     async fn retry_now(&mut self, deadline: &mut Deadline, was_multiplexed: bool) {
         (self.is_retry, self.transparent_retries) = (true, self.transparent_retries + 1);
         let until = self.start_connect_timeout(deadline);
         self.attempts.set_deadline(until);
-        // Other idle connections may have been closed along with this one. Shared connections are known to be open.
+        // Other idle connections may have been closed along with this one. Multiplexed ones are known to be open.
         let lease = self.lease.as_deref_mut();
         self.pooled = if was_multiplexed {
             checkout(self.worker, &self.picked, self.required_protocol, lease).await
@@ -376,10 +376,10 @@ impl<'a> RetryState<'a> {
         };
     }
 
-    /// Whether an answer is one for which the request is sent again.
+    /// Whether to retry the request because of the response status.
     fn should_retry_status(&self, req: &UpstreamRequest<'_>) -> bool {
         let status = req.response.status();
-        // A retry would abandon the connection that the client's login is on.
+        // A retry would abandon the connection on which the client is authenticated.
         let has_login = |lease: &Lease| lease.is_reused() || matches!(status, 401 | 407);
         let may_retry = status >= 400 && !self.lease.as_deref().is_some_and(has_login);
         let reason = may_retry.then_some(RetryReason::Status(status));
@@ -391,7 +391,7 @@ impl<'a> RetryState<'a> {
         should_retry
     }
 
-    /// Passes the failure on unless the request may be sent again.
+    /// Records a failed attempt, and returns it as an error unless the request may be retried.
     fn handle_failure(
         &self,
         failure: AttemptError,
@@ -434,7 +434,7 @@ impl<'a> RetryState<'a> {
     /// Whether an endpoint that has responded before the end of the request body still reads it (RFC 9112 §9.5).
     fn expects_rest_of_body(&self, response: &Head) -> bool {
         match response.status() {
-            // The end of its response ends a gRPC call.
+            // A gRPC call is over once its response ends.
             _ if self.required_protocol == UpstreamProtocol::Http2 => false,
             200..=299 => true,
             300..=399 => !headers::closes_connection(response),
@@ -444,8 +444,8 @@ impl<'a> RetryState<'a> {
     }
 }
 
-/// Takes a connection from the pool, or waits for one that another request is opening for all. `None`: a new one is
-/// needed.
+/// Takes a connection from the pool, or waits for an HTTP/2 connection that another request is opening. `None`: a new
+/// connection is needed.
 async fn checkout(
     worker: &Worker,
     picked: &PickedEndpoint,
@@ -465,8 +465,8 @@ async fn checkout(
     Box::pin(endpoint.multiplexed.wait_for_connect()).await.map(UpstreamConn::http2)
 }
 
-/// Begins HTTP on a new connection. `None`: the endpoint does not know the version that was tried, and is to be asked
-/// in another.
+/// Starts HTTP on a new connection. `None`: the endpoint does not support the HTTP version that was tried, so the
+/// request must be sent with another.
 async fn handshake(
     worker: &Worker,
     metrics: &Rc<AppMetrics>,
@@ -482,7 +482,7 @@ async fn handshake(
     }
     let h2_conn = ClientConn::open(worker, metrics, stream, opening);
     if required_protocol == UpstreamProtocol::Http1 {
-        // The first that the endpoint says is whether it takes WebSockets.
+        // Wait for the endpoint's first SETTINGS frame, which shows whether it supports WebSockets.
         let _peer_is_http1 = Box::pin(h2_conn.peer_is_http1()).await;
     }
     if let Some(lease) = lease {
@@ -492,7 +492,7 @@ async fn handshake(
     Box::pin(endpoint.add_multiplexed(h2_conn, worker.clock.now())).await
 }
 
-/// The retry settings of the app, with the budget that retries are taken from.
+/// The app's retry settings and its retry budget.
 struct RetryPolicy<'a> {
     config: &'a RetryConfig,
     budget: &'a RetryBudget,
@@ -512,7 +512,7 @@ impl RetryPolicy<'_> {
         1
     }
 
-    /// Whether to try again. If so, the retry is taken out of the budget.
+    /// Returns whether to retry. If so, the retry is deducted from the budget.
     fn try_retry(
         &self,
         worker: &Worker,
@@ -533,7 +533,7 @@ impl RetryPolicy<'_> {
         is_within_budget
     }
 
-    /// Waits before the next attempt, for longer with each one.
+    /// Waits before the next attempt. The delay grows with each attempt.
     async fn backoff(
         &self,
         worker: &Worker,
@@ -552,12 +552,12 @@ impl RetryPolicy<'_> {
 }
 
 impl UpstreamRequest<'_> {
-    /// Whether all of the request is still there to be sent again.
+    /// Whether the whole request is still available to be resent.
     fn can_resend(&self) -> bool {
         !self.has_body || self.request_writer.bytes_written() == 0
     }
 
-    /// Lets go of a connection and prepares the request for the next one. Returns whether the connection was shared.
+    /// Drops the connection and rewinds the request for the next attempt. Returns whether the connection was multiplexed.
     fn rewind(&mut self, conn: UpstreamConn) -> bool {
         let was_multiplexed = conn.is_http2();
         if was_multiplexed {

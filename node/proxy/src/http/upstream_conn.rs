@@ -1,8 +1,8 @@
-//! A connection to an endpoint in HTTP/1.1, or one stream of an HTTP/2 connection that requests share.
+//! An upstream connection: either an HTTP/1.1 connection, or one stream of a multiplexed HTTP/2 connection.
 //!
-//! A link has no task of its own: it is polled by the task of the client connection that uses it. That saves two task
-//! switches per request, and an idle link costs nothing. Whether it is still open is checked when it is taken from the
-//! pool, and by the regular sweep.
+//! It has no task of its own, and is polled by the task of the client connection that uses it. That saves two task
+//! switches per request, and an idle connection costs nothing. Whether it is still open is checked when it is taken
+//! from the pool, and by the periodic sweep.
 
 use std::{
     io,
@@ -29,43 +29,45 @@ use crate::{
     worker::buffers::ReadBufferPool,
 };
 
-/// Largest status line and fields of a response together, in bytes.
+/// Maximum size of a response head (status line and headers), in bytes.
 pub(super) const HEAD_BYTES_MAX: usize = 64 * 1024;
 
-/// Most bytes that are read at once in search of a head. Little of a large body is then read along with it, and
-/// `splice` can move the rest.
+/// Maximum size of one read while waiting for a response head. This keeps most of a large body in the socket, where
+/// `splice` can move it.
 const HEAD_READ_BYTES_MAX: usize = 16 * 1024;
 
 /// A connection to an endpoint, with the bytes that were read ahead from it.
 pub(crate) struct UpstreamConn {
     pub(crate) stream: UpstreamIo,
     pub(crate) read_buf: ReadBuffer,
-    /// Whether a byte of a response has come since the request was begun.
+    /// Whether any response byte has been received since the request started.
     has_received: bool,
-    /// Counts the connection as open. `None`: the link is a stream of a shared connection, which is counted once.
+    /// Counts the connection as open. `None` for an HTTP/2 stream, whose connection is counted only once.
     active: Option<UpstreamGuard>,
 }
 
 /// The transport of a request to an endpoint.
 pub(crate) enum UpstreamIo {
-    /// A connection that only this request uses.
+    /// An HTTP/1.1 connection that only this request uses.
     Http1(Stream),
     /// One stream of an HTTP/2 connection that other requests use as well.
     Http2(Box<ClientStreamIo>),
 }
 
-/// Why there is no response head.
+/// Why no response head was received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HeadError {
-    /// The endpoint closed the connection without sending a byte. It may have acted on the request or not.
+    /// The endpoint closed the connection or stream without sending a byte. It may or may not have processed the request.
     Stale,
-    /// The endpoint has not looked at the request: it never left, or the connection ended first.
+    /// The endpoint has not processed the request: it was never sent, or a GOAWAY excluded its stream.
     Unprocessed,
-    /// The endpoint says that it has done nothing with the request.
+    /// The endpoint sent REFUSED_STREAM, so it has not processed the request.
     Refused,
-    /// The endpoint has refused the request on a connection where it has answered others: that one may only be full.
+    /// The endpoint sent REFUSED_STREAM on a connection where it has served other requests, so that connection may just
+    /// be at its stream limit.
     TooManyStreams,
-    /// The endpoint requires HTTP/1.1 for the request (RFC 9113 §7). `is_unprocessed`: it cannot have acted on it.
+    /// The endpoint requires HTTP/1.1 for the request (RFC 9113 §7). `is_unprocessed` means that it cannot have
+    /// processed it.
     Http1Required {
         is_unprocessed: bool,
     },
@@ -85,7 +87,7 @@ impl UpstreamConn {
         }
     }
 
-    /// A link for one request over a shared connection. It is not kept afterwards.
+    /// Wraps an HTTP/2 stream for one request. It is not pooled afterwards.
     pub(crate) fn http2(io: ClientStreamIo) -> UpstreamConn {
         UpstreamConn {
             stream: UpstreamIo::Http2(Box::new(io)),
@@ -99,13 +101,13 @@ impl UpstreamConn {
         matches!(self.stream, UpstreamIo::Http2(_))
     }
 
-    /// Begins another request on this link.
+    /// Resets the per-request state before the connection is used for a request.
     pub(crate) fn start_request(&mut self) {
         self.has_received = false;
     }
 
-    /// Sends the head of a request on a shared connection. `None`: the link is not shared, and the head goes as text
-    /// with the rest.
+    /// Sends a request head on an HTTP/2 stream. Returns `None` for HTTP/1.1, where the head is written as text along
+    /// with the body.
     pub(crate) fn send_http2_head(
         &mut self,
         request: &Head,
@@ -116,12 +118,12 @@ impl UpstreamConn {
         Some(stream.send_request(request))
     }
 
-    /// Whether an idle connection is still open, and nothing came on it unasked. The kernel is asked only if something
-    /// has happened since the last read.
+    /// Whether an idle connection is still open and has received no unsolicited data. Makes a system call only if the
+    /// socket has become readable since the last read.
     pub(crate) fn is_open(&mut self, cx: &mut Context<'_>) -> bool {
         let stream = match &mut self.stream {
             UpstreamIo::Http1(Stream::Plain(stream)) => stream,
-            // Session tickets may come at any time, and hold nothing to be read.
+            // TLS session tickets may arrive at any time, and carry no application data.
             UpstreamIo::Http1(Stream::Tls(stream)) => {
                 return Pin::new(&mut **stream).poll_read(cx, &mut ReadBuf::new(&mut [0])).is_pending();
             }
@@ -178,7 +180,8 @@ impl UpstreamConn {
         }
     }
 
-    /// The bare connection for another protocol, and what was read ahead from it. `None`: it carries requests.
+    /// Returns the raw transport and its read-ahead bytes after a protocol switch. `None` for an HTTP/2 stream that is
+    /// not a tunnel.
     pub(crate) fn into_stream(
         self,
         buffers: &ReadBufferPool,

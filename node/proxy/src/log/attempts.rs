@@ -1,4 +1,4 @@
-//! The targets that were asked for a request or session. Of a traced request also when, and what became of it.
+//! The upstream attempts of a request or session. For a traced request, also their timing and outcome.
 
 use std::{
     cell::{Cell, RefCell},
@@ -7,25 +7,24 @@ use std::{
 
 use crate::{accept::address::Address, upstream::connect::Outcome};
 
-/// The targets that were chosen for a request or session.
+/// The upstream attempts of one request or session.
 #[derive(Default)]
 pub(crate) struct AttemptLog {
     tries: Cell<u32>,
     last_target: RefCell<Option<Address>>,
-    /// When the choice of the next target began; `None`: just now, or nobody wants to know.
+    /// When selection of the next target started; `None` if it is immediate or the request is not traced.
     selection_started_at: Cell<Option<Instant>>,
-    /// `None`: the request is not traced.
+    /// The details of each attempt; `None` if the request is not traced.
     attempts: RefCell<Option<Vec<AttemptRecord>>>,
 }
 
-/// One target that was asked for a traced request.
+/// One upstream attempt of a traced request.
 #[derive(Clone, Debug)]
 pub(super) struct AttemptRecord {
     pub(super) target: Address,
-    /// When the choice of the target began.
     pub(super) selection_started_at: Instant,
     pub(super) selected_at: Instant,
-    /// When the target answered or failed; `None`: it was not waited for.
+    /// When the target responded or failed, and the outcome; `None` if the attempt was abandoned.
     pub(super) ended: Option<(Instant, Outcome)>,
 }
 
@@ -35,7 +34,7 @@ impl AttemptLog {
         *self.attempts.borrow_mut() = Some(Vec::new());
     }
 
-    /// Notes that a target is being chosen, which may take a while if all of them are busy.
+    /// Records the start of target selection, which may take a while if all targets are busy.
     pub(crate) fn start_selection(&self) {
         if self.attempts.borrow().is_some() {
             self.selection_started_at.set(Some(now()));
@@ -61,7 +60,7 @@ impl AttemptLog {
         *self.last_target.borrow_mut() = Some(target.clone());
     }
 
-    /// Notes what became of the last attempt at a target.
+    /// Records the outcome of the latest unfinished attempt at `target`.
     pub(crate) fn record_outcome(&self, target: &Address, outcome: Outcome) {
         if let Some(attempts) = &mut *self.attempts.borrow_mut() {
             let is_pending =
@@ -70,7 +69,7 @@ impl AttemptLog {
             if let Some(attempt) = attempts.iter_mut().rev().find(is_pending) {
                 attempt.ended = Some((ended, outcome));
             }
-            // If there is another attempt, its choice begins here.
+            // If there is another attempt, its target selection starts now.
             self.selection_started_at.set(Some(ended));
         }
     }
@@ -79,7 +78,7 @@ impl AttemptLog {
         self.tries.get()
     }
 
-    /// Returns the number of tries, the last target and the attempts, and forgets them.
+    /// Returns the number of tries, the last target and the attempts, and resets them.
     pub(super) fn take(&self) -> (u32, Option<Address>, Vec<AttemptRecord>) {
         self.selection_started_at.set(None);
         (self.tries.take(), self.last_target.take(), self.attempts.take().unwrap_or_default())
@@ -100,7 +99,7 @@ mod tests {
         let attempt_log = AttemptLog::default();
         attempt_log.start_selection();
         attempt_log.record_attempt(&a);
-        assert_eq!((attempt_log.tries(), attempt_log.take().2.len()), (1, 0), "nobody traces it");
+        assert_eq!((attempt_log.tries(), attempt_log.take().2.len()), (1, 0), "tracing is not enabled");
         attempt_log.enable_tracing();
         attempt_log.start_selection();
         attempt_log.record_attempt(&a);

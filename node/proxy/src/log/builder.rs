@@ -1,4 +1,4 @@
-//! The part of the log that runs on a worker: a record while its request or session lasts, and the batch it goes to.
+//! The worker side of the access log: builds a record while its request or session runs, and adds it to a batch.
 
 use std::{
     cell::RefCell,
@@ -29,25 +29,25 @@ use crate::{
     },
 };
 
-/// Texts of a batch, in bytes, from which on it goes to the writer without waiting for the clock.
+/// Text size in bytes at which a batch is submitted to the writer without waiting for the next clock tick.
 const BATCH_BYTES: usize = 32 * 1024;
-/// Records of a batch from which on it goes to the writer.
+/// Number of records at which a batch is submitted to the writer.
 const BATCH_RECORDS: usize = 256;
-/// Longest value of a header field in a record, in bytes. The rest is cut off.
+/// Maximum length of a header value in a record, in bytes. Longer values are truncated.
 const VALUE_BYTES_MAX: usize = 4 * 1024;
-/// Longest `X-Request-Id` that is taken over from a client, in bytes.
+/// Maximum length of an `X-Request-Id` accepted from a client, in bytes.
 const ID_BYTES_MAX: usize = 128;
 const HEX: &[u8; 16] = b"0123456789abcdef";
 const REQUEST_ID: &str = "X-Request-Id";
 
-/// One worker's part of the log.
+/// One worker's part of the access log.
 pub(crate) struct WorkerLog {
     shared: Arc<AccessLog>,
     batch: RefCell<Batch>,
     builder_pool: ObjectPool<RecordBuilder>,
 }
 
-/// A record of a request or session that has not ended. Nothing is recorded if it is dropped.
+/// The access log record of a request or session in progress. Nothing is recorded if it is dropped.
 #[derive(Default)]
 pub(crate) struct RecordBuilder {
     log: Option<Rc<WorkerLog>>,
@@ -56,25 +56,26 @@ pub(crate) struct RecordBuilder {
     entry: Entry,
     text: Vec<u8>,
     pub(crate) attempt_log: AttemptLog,
-    /// Whether a guard has refused the request.
+    /// Whether an auth provider has rejected the request.
     is_unauthorized: bool,
-    /// `None`: the request is not traced.
+    /// The span of the request; `None` if it is not traced.
     span: Option<Box<Span>>,
-    /// Header fields that the request gets before it goes to a target, and whether that replaces one of the client.
+    /// What to do with the `X-Request-Id` header before the request is sent upstream.
     request_id_action: IdHeaderAction,
+    /// What to do with the `traceparent` header before the request is sent upstream.
     traceparent_action: IdHeaderAction,
 }
 
-/// What becomes of a header field that identifies a request.
+/// What to do with a header that identifies a request (`X-Request-Id` or `traceparent`).
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum IdHeaderAction {
-    /// The field stays as the client sent it, or is not there.
+    /// Leave the header as the client sent it, or absent.
     #[default]
     Keep,
     Generate,
-    /// The client sent one that is of no use.
+    /// Replace an invalid value from the client.
     Replace,
-    /// This proxy adds a span to the trace of the client.
+    /// Add a span of this proxy to the client's trace.
     Continue,
 }
 
@@ -87,7 +88,7 @@ impl WorkerLog {
         }
     }
 
-    /// Hands over what was recorded since the last time.
+    /// Submits the records collected since the last flush to the writer.
     pub(crate) fn flush(&self) {
         let mut batch = self.batch.borrow_mut();
         if batch.len() > 0 || batch.lost > 0 {
@@ -95,7 +96,7 @@ impl WorkerLog {
         }
     }
 
-    /// Whether somebody takes traces.
+    /// Whether there is a trace consumer.
     pub(super) fn is_traced(&self) -> bool {
         self.shared.is_traced.load(Relaxed)
     }
@@ -125,8 +126,8 @@ impl WorkerLog {
             batch.sources.push(Arc::clone(source));
             batch.sources.len() - 1
         });
-        entry.source = u32::try_from(index).expect("a batch has few records");
-        let offset = |text: &[u8]| u32::try_from(text.len()).expect("a batch has few bytes");
+        entry.source = u32::try_from(index).expect("a batch is limited to BATCH_RECORDS");
+        let offset = |text: &[u8]| u32::try_from(text.len()).expect("a batch is far smaller than 4 GiB");
         let start = offset(&batch.text);
         batch.text.extend_from_slice(text);
         entry.text = start..offset(&batch.text);
@@ -144,7 +145,7 @@ impl Recycle for RecordBuilder {
 }
 
 impl RecordBuilder {
-    /// Begins a record of what is served now; `None` if nobody wants it.
+    /// Starts a record. Returns `None` if the app has neither an access log nor a reader, and on a probe listener.
     fn start(worker: &Worker, worker_config: &WorkerConfig) -> Option<Box<RecordBuilder>> {
         let config = &worker_config.local.generation.config;
         let is_enabled = config.log.is_some() || worker.log.shared.has_reader(&config.app);
@@ -162,7 +163,7 @@ impl RecordBuilder {
         log_record
     }
 
-    /// Begins the record of a TCP session. `client` is asked only if somebody wants the record.
+    /// Starts the record of a TCP or UDP session. `client` is called only if the session is recorded.
     pub(crate) fn for_session(
         worker: &Worker,
         worker_config: &WorkerConfig,
@@ -178,8 +179,8 @@ impl RecordBuilder {
         Some(log_record)
     }
 
-    /// Begins the record of a request. `port`: the port that the client connected to. `version`: the protocol,
-    /// unless the request itself says it.
+    /// Starts the record of a request. `port` is the port that the client connected to. `version` is the HTTP version;
+    /// `None` takes it from the request line.
     pub(crate) fn for_request(
         worker: &Worker,
         worker_config: &WorkerConfig,
@@ -204,7 +205,7 @@ impl RecordBuilder {
         Some(log_record)
     }
 
-    /// Records a request whose head could not be read, and which got `status` as its answer.
+    /// Records a request whose head could not be parsed, and which was rejected with `status`.
     pub(crate) fn log_unparsed_request(
         worker: &Worker,
         worker_config: &WorkerConfig,
@@ -225,14 +226,14 @@ impl RecordBuilder {
     }
 
     fn capture_request(&mut self, worker: &Worker, client_info: &ClientInfo, request: &Head) {
-        let source = self.source.clone().expect("it has begun");
+        let source = self.source.clone().expect("the record has been started");
         let logs_query = source.config.as_ref().is_some_and(|config| config.query);
         let path = if logs_query { request.path_and_query_bytes() } else { request.path_bytes() };
         let (mut id, mut trace) = (None, None);
         for header in request.iter().filter(|header| header.kind == KnownHeader::Other) {
             match header.name.len() {
                 12 if header.name.eq_ignore_ascii_case(REQUEST_ID.as_bytes()) => {
-                    // Repeated ids are replaced like an invalid one: the target could use another than the log.
+                    // Repeated ids are replaced like an invalid one: the target could use a different one than the log.
                     id = Some(if id.is_none() { header.value } else { &[] });
                 }
                 11 if trace.is_none() && header.name.eq_ignore_ascii_case(TRACE_PARENT.as_bytes()) => {
@@ -270,20 +271,20 @@ impl RecordBuilder {
         for name in &source.headers {
             let value = request.get_all_named(name.as_bytes()).next().unwrap_or_default();
             let value = &value[..value.len().min(VALUE_BYTES_MAX)];
-            let length = u16::try_from(value.len()).expect("it was cut");
+            let length = u16::try_from(value.len()).expect("the value was truncated");
             self.text.extend_from_slice(&length.to_le_bytes());
             self.text.extend_from_slice(value);
         }
     }
 
-    /// Adds a text behind those before it.
+    /// Appends a text field. Fields must be added in their declaration order.
     fn push_text(&mut self, text: TextField, value: &[u8]) {
         let value = &value[..value.len().min(usize::from(u16::MAX))];
-        self.entry.text_lengths[text as usize] = u16::try_from(value.len()).expect("it was cut");
+        self.entry.text_lengths[text as usize] = u16::try_from(value.len()).expect("the value was truncated");
         self.text.extend_from_slice(value);
     }
 
-    /// Gives a request the header fields by which it is known, before it goes to a target.
+    /// Sets `X-Request-Id` and `traceparent` on a request, where needed, before it is sent upstream.
     pub(crate) fn add_id_headers(&self, worker: &Worker, request: &mut Head) {
         let begin: usize =
             self.entry.text_lengths[..TextField::RequestId as usize].iter().copied().map(usize::from).sum();
@@ -298,7 +299,7 @@ impl RecordBuilder {
             }
         };
         apply(self.request_id_action, REQUEST_ID, &[&self.text[begin..middle]]);
-        // W3C Trace Context §3.2: version, trace, parent, and the flag by which others record the trace.
+        // W3C Trace Context §3.2: version, trace id, parent id, and the sampled flag.
         let parent = self.span.as_ref().map_or_else(|| worker.random().max(1).to_be_bytes(), |span| span.id);
         let is_sampled =
             self.span.is_some() || self.source.as_ref().is_none_or(|source| !source.samples_traces);
@@ -309,7 +310,7 @@ impl RecordBuilder {
             &[b"00-", &self.text[middle..end], b"-", &hex(parent), flags],
         );
         if self.traceparent_action == IdHeaderAction::Replace {
-            // What belongs to a trace goes with it (W3C Trace Context §3.3).
+            // `tracestate` belongs to the discarded trace, so it is removed too (W3C Trace Context §3.3).
             request.remove_named(TRACE_STATE.as_bytes());
         }
     }
@@ -323,18 +324,18 @@ impl RecordBuilder {
         self.is_unauthorized = true;
     }
 
-    /// Records that the proxy answers the request itself.
+    /// Records why the proxy responds to the request itself.
     pub(crate) fn set_local_reason(&mut self, end_reason: Reason) {
         let is_auth_rejection = self.is_unauthorized && end_reason == Reason::Answered;
         self.entry.reason = if is_auth_rejection { Reason::Unauthorized } else { end_reason };
     }
 
-    /// Records how many bytes went both ways.
+    /// Records the number of bytes received from and sent to the client.
     pub(crate) fn set_byte_counts(&mut self, received: u64, sent: u64) {
         (self.entry.received, self.entry.sent) = (received, sent);
     }
 
-    /// Ends the record of a request that began at `start` and took so long.
+    /// Finishes the record of a request that started at `start` and lasted for `duration`.
     pub(crate) fn finish_request(
         mut self: Box<Self>,
         status: u16,
@@ -350,10 +351,10 @@ impl RecordBuilder {
         self.commit();
     }
 
-    /// Ends the record of a session, or of a request that became a tunnel.
+    /// Finishes the record of a session, or of a request that became a tunnel.
     pub(crate) fn finish_session(mut self: Box<Self>, end_reason: Reason, received: u64, sent: u64) {
         let now = Instant::now();
-        // A tunnel has bytes from before as well: none that count.
+        // For a tunnel, this overwrites the byte counts from before the upgrade.
         (self.entry.received, self.entry.sent) = (received, sent);
         self.entry.duration = self.start.map_or(Duration::ZERO, |start| now.saturating_duration_since(start));
         self.entry.ended_at = Some(now.into_std());
@@ -364,7 +365,7 @@ impl RecordBuilder {
         self.commit();
     }
 
-    /// Makes the record of a request that of a tunnel, which ends later.
+    /// Turns the record of a request into that of a tunnel, which is finished later.
     pub(crate) fn start_tunnel(
         &mut self,
         status: u16,
@@ -395,9 +396,9 @@ impl RecordBuilder {
     }
 }
 
-/// Whether a record is among those that are written of an app that wants only a share of them.
+/// Makes a random sampling decision that is true with probability `sample`.
 pub(super) fn should_sample(sample: f64, worker: &Worker) -> bool {
-    #[allow(clippy::cast_precision_loss, reason = "a share of all records needs no more than 52 bits")]
+    #[allow(clippy::cast_precision_loss, reason = "a sampling rate needs no more than 52 bits")]
     let random = || (worker.random() >> 12) as f64 / (1_u64 << 52) as f64;
     sample >= 1.0 || sample > 0.0 && random() < sample
 }
@@ -418,7 +419,7 @@ fn hex(bytes: [u8; 8]) -> [u8; 16] {
     digits
 }
 
-/// Whether the id of a request that a client has sent can be used: it goes into logs and to targets.
+/// Whether a request id from a client is safe to write to logs and to send upstream.
 fn is_valid_request_id(id: &[u8]) -> bool {
     (1..=ID_BYTES_MAX).contains(&id.len()) && id.iter().all(u8::is_ascii_graphic)
 }

@@ -1,5 +1,5 @@
-//! Turns records into lines. Control bytes are escaped, so that no client can write lines of its own or move the cursor
-//! of a terminal. PURE.
+//! Formats records as log lines. Control characters are escaped, so that a client cannot inject lines or terminal
+//! escape sequences. PURE.
 
 use std::{
     io::Write as _,
@@ -17,7 +17,7 @@ use crate::{
 /// The bytes that need no escape in any format.
 static UNESCAPED: ByteSet = ByteSet::range(b' '..=b'~').without(b"\"\\");
 
-/// Writes the line of a record, without its end.
+/// Writes the log line for a record, without the trailing newline.
 pub(super) fn write(record: Record<'_>, config: &LogConfig, out: &mut Vec<u8>) {
     match config.format {
         LogFormat::Json => write_json(record, config, out),
@@ -34,7 +34,7 @@ pub(super) fn write(record: Record<'_>, config: &LogConfig, out: &mut Vec<u8>) {
     }
 }
 
-/// The value of a field, before it is written in one of the forms.
+/// The value of a log field, independent of the output format.
 enum FieldValue<'a> {
     None,
     Text(&'a [u8]),
@@ -152,7 +152,7 @@ fn write_logfmt(record: Record<'_>, config: &LogConfig, out: &mut Vec<u8>) {
     }
 }
 
-/// Common Log Format. A session stands there as the request `TCP :PORT`.
+/// Writes a record in the Common Log Format. A session appears as the request `TCP :PORT`.
 fn write_common(record: Record<'_>, out: &mut Vec<u8>) {
     match record.client() {
         Some(client) => write_ip(client, out),
@@ -218,7 +218,7 @@ fn write_unquoted(value: &FieldValue<'_>, out: &mut Vec<u8>) {
     }
 }
 
-/// Writes microseconds since 1970 as RFC 3339 has it, in UTC and with milliseconds.
+/// Writes microseconds since the Unix epoch as an RFC 3339 timestamp, in UTC and with milliseconds.
 pub(super) fn write_rfc3339(micros: u64, out: &mut Vec<u8>) {
     let UtcDateTime { year, month, day, hour, minute, second } =
         UtcDateTime::from_unix_seconds(micros / 1_000_000);
@@ -247,7 +247,7 @@ fn write_ip(address: IpAddr, out: &mut Vec<u8>) {
 }
 
 fn write_args(out: &mut Vec<u8>, text: std::fmt::Arguments<'_>) {
-    out.write_fmt(text).expect("a vector takes every write");
+    out.write_fmt(text).expect("writing to a Vec cannot fail");
 }
 
 fn write_number(mut value: u64, out: &mut Vec<u8>) {
@@ -263,7 +263,7 @@ fn write_number(mut value: u64, out: &mut Vec<u8>) {
     }
 }
 
-/// Writes the last `N` digits of a number, with zeros in front.
+/// Writes the last `N` digits of a number, padded with leading zeros.
 fn write_padded<const N: usize>(mut value: u64, out: &mut Vec<u8>) {
     let mut text = [0; N];
     for digit in text.iter_mut().rev() {
@@ -273,12 +273,12 @@ fn write_padded<const N: usize>(mut value: u64, out: &mut Vec<u8>) {
     out.extend_from_slice(&text);
 }
 
-/// Whether logfmt needs no quotes around a byte.
+/// Whether a byte may appear in an unquoted logfmt value.
 fn is_logfmt_safe(byte: &u8) -> bool {
     UNESCAPED.contains(*byte) && !matches!(byte, b' ' | b'=')
 }
 
-/// Writes text as it stands between the quotes of JSON (RFC 8259 §7). Bytes that are not UTF-8 become U+FFFD.
+/// Writes text escaped as the contents of a JSON string (RFC 8259 §7). Invalid UTF-8 becomes U+FFFD.
 fn write_escaped(text: &[u8], out: &mut Vec<u8>) {
     if UNESCAPED.contains_all(text) {
         return out.extend_from_slice(text);
@@ -286,8 +286,8 @@ fn write_escaped(text: &[u8], out: &mut Vec<u8>) {
     for character in String::from_utf8_lossy(text).chars() {
         match character {
             '"' | '\\' => out.extend_from_slice(&[b'\\', character as u8]),
-            // Those from U+0080 to U+009F control terminals as well (ECMA-48 §8.2.1), and those behind them end lines
-            // or turn the direction of text.
+            // U+0080 to U+009F also control terminals (ECMA-48 §8.2.1). The other ranges are line separators and
+            // bidirectional text controls.
             character
                 if character.is_control()
                     || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}') =>
@@ -299,7 +299,7 @@ fn write_escaped(text: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// A moment in UTC.
+/// A date and time in UTC.
 struct UtcDateTime {
     year: u64,
     month: u64,
@@ -310,8 +310,8 @@ struct UtcDateTime {
 }
 
 impl UtcDateTime {
-    /// `seconds`: since 1970. The months are counted from March, so that a leap day is the last day of its year
-    /// (Hinnant, "chrono-Compatible Low-Level Date Algorithms", `civil_from_days`).
+    /// Converts seconds since the Unix epoch. Months are counted from March, so that a leap day is the last day of its
+    /// year (Hinnant, "chrono-Compatible Low-Level Date Algorithms", `civil_from_days`).
     fn from_unix_seconds(seconds: u64) -> UtcDateTime {
         let days = seconds / 86_400 + 719_468;
         let (era, day) = (days / 146_097, days % 146_097);
@@ -341,7 +341,10 @@ mod tests {
         text_lengths: [&str; TEXT_FIELDS],
         headers: &[(&str, &str)],
     ) -> Batch {
-        #[allow(clippy::disallowed_methods, reason = "the line has the time of the test, not its clock")]
+        #[allow(
+            clippy::disallowed_methods,
+            reason = "the logged time is fixed by the test, so any instant will do"
+        )]
         let clock_reference = Instant::now();
         let mut text = text_lengths.concat().into_bytes();
         for (_, value) in headers {

@@ -1,4 +1,4 @@
-//! What is recorded of a request or session, and how records are kept together.
+//! Access log records of requests and sessions, and the batches that hold them.
 
 use std::{
     net::IpAddr,
@@ -16,7 +16,7 @@ use crate::{
 
 macro_rules! reasons {
     ($($(#[$doc:meta])* $name:ident $word:literal,)*) => {
-        /// Why a request or session ended. The words are stable.
+        /// Why a request or session ended. The logged values are stable.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         pub enum Reason { $($(#[$doc])* $name,)* }
 
@@ -24,7 +24,7 @@ macro_rules! reasons {
             /// All reasons.
             pub const ALL: &'static [Self] = &[$(Self::$name,)*];
 
-            /// The word that lines have.
+            /// The value of the `end` field in the access log.
             pub fn word(self) -> &'static str {
                 match self { $(Self::$name => $word,)* }
             }
@@ -33,7 +33,7 @@ macro_rules! reasons {
 }
 
 reasons! {
-    /// The client has the whole response, or both sides closed the session.
+    /// The client received the whole response, or both sides closed the session.
     Done "done",
     /// The client disconnected first.
     #[default]
@@ -80,13 +80,13 @@ reasons! {
     LayerFailed "layer_failed",
     /// A WebAssembly filter failed (500).
     FilterFailed "filter_failed",
-    /// The proxy closed it: a drain deadline passed, or its target failed a check with `close_sessions`.
+    /// The proxy aborted it: a drain deadline passed, or its target failed a health check with `close_sessions`.
     Cut "cut",
 }
 
 impl Reason {
-    /// Whether the client did not get what it asked for because of this proxy or its targets. Such records are always
-    /// written.
+    /// Whether the request or session failed because of this proxy or its targets. Such records are always written,
+    /// regardless of sampling.
     pub(super) fn is_failure(self) -> bool {
         match self {
             Reason::Idle
@@ -130,17 +130,17 @@ impl From<CloseReason> for Reason {
     }
 }
 
-/// What a record is about.
+/// The type of an access log record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Kind {
     #[default]
     Request,
     Session,
-    /// Something that happened to the targets of the app. [`Record::path`] says what.
+    /// An event concerning the app's targets. [`Record::path`] holds its description.
     Note,
 }
 
-/// Texts of a record, in the order in which they lie behind each other. Those of header fields follow.
+/// The text fields of a record, in storage order. The logged header values follow them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TextField {
     Method,
@@ -152,16 +152,16 @@ pub(crate) enum TextField {
 
 pub(super) const TEXT_FIELDS: usize = 5;
 
-/// The app that records are about, as one worker knows it.
+/// The app and generation that records belong to, with its log settings. Each worker has its own copy.
 pub(crate) struct LogSource {
     pub(super) app: Arc<str>,
     pub(super) generation: u64,
-    /// `None`: the app has no log, and is recorded only for readers.
+    /// The access log settings; `None` if the app has no access log and is recorded only for readers and traces.
     pub(super) config: Option<LogConfig>,
-    /// Header fields whose values are recorded, in lower case.
+    /// The lower-case names of the headers whose values are recorded.
     pub(super) headers: Vec<String>,
     pub(super) generates_trace_ids: bool,
-    /// Whether the app decides which requests are traced.
+    /// Whether tracing is configured for the app, so that the proxy makes the sampling decision.
     pub(super) samples_traces: bool,
     /// Names of the routes, in file order.
     pub(super) routes: Vec<Box<str>>,
@@ -193,13 +193,13 @@ impl LogSource {
     }
 }
 
-/// The numbers of a record. Its texts lie elsewhere.
+/// The fixed-size part of a record. Its text fields are stored in the batch.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Entry {
     pub(super) kind: Kind,
-    /// When it ended.
+    /// When the request or session ended.
     pub(super) ended_at: Option<Instant>,
-    /// Index among the sources of the batch.
+    /// Index into the batch's `sources`.
     pub(super) source: u32,
     pub(super) client: Option<IpAddr>,
     pub(super) port: u16,
@@ -214,13 +214,13 @@ pub(super) struct Entry {
     pub(super) tls: Option<TlsVersion>,
     pub(super) route: Option<u32>,
     pub(super) reason: Reason,
-    /// Whether the record is to be written, and not only for readers.
+    /// Whether the record is written to the app's log sink, and not only published to readers.
     pub(super) is_for_sink: bool,
-    /// Whether the record is for readers as well, and not only for a trace.
+    /// Whether the record is published to readers, and not only exported as a trace.
     pub(super) is_for_readers: bool,
-    /// `None`: the request is not traced.
+    /// The span of the request; `None` if it is not traced.
     pub(super) span: Option<Box<Span>>,
-    /// Length of each text in bytes.
+    /// Length of each text field, in bytes.
     pub(super) text_lengths: [u16; TEXT_FIELDS],
     /// The part of the batch's text that belongs to this record.
     pub(super) text: Range<u32>,
@@ -229,16 +229,16 @@ pub(super) struct Entry {
 /// Records of one worker, in the order in which they ended.
 #[derive(Default)]
 pub struct Batch {
-    /// Number of the first record among all of this proxy, from 1. Records that were lost have numbers as well.
+    /// Proxy-wide sequence number of the first record, starting at 1. Lost records also consume sequence numbers.
     pub(super) first_sequence: u64,
     /// How many records were lost before this batch.
     pub(super) lost: u64,
-    /// How many of them were traced.
+    /// How many of the lost records were traced.
     pub(super) traces_lost: u64,
     pub(super) sources: Vec<Arc<LogSource>>,
     pub(super) entries: Vec<Entry>,
     pub(super) text: Vec<u8>,
-    /// The same moment by both clocks; `None` until the writer has the batch.
+    /// The same instant on the monotonic clock and the wall clock; `None` until the writer receives the batch.
     pub(super) clock_reference: Option<(Instant, SystemTime)>,
 }
 
@@ -288,7 +288,7 @@ impl Batch {
     }
 }
 
-/// One request, session or note.
+/// The access log record of one request, session or note.
 #[derive(Clone, Copy)]
 pub struct Record<'a> {
     batch: &'a Batch,
@@ -304,12 +304,12 @@ impl<'a> Record<'a> {
         self.entry.kind
     }
 
-    /// When it ended, in microseconds since 1970.
+    /// When the request or session ended, in microseconds since the Unix epoch.
     pub fn time_micros(&self) -> u64 {
         micros(self.system_time(self.entry.ended_at).duration_since(UNIX_EPOCH).unwrap_or_default())
     }
 
-    /// The time of day of a moment; `None` = that of the batch.
+    /// Converts an instant to wall-clock time. `None` gives the time at which the writer received the batch.
     pub(super) fn system_time(&self, at: Option<Instant>) -> SystemTime {
         let Some((reference, wall_clock)) = self.batch.clock_reference else { return UNIX_EPOCH };
         let ago = at.map_or(Duration::ZERO, |at| reference.saturating_duration_since(at));
@@ -320,7 +320,7 @@ impl<'a> Record<'a> {
         &self.source().app
     }
 
-    /// Number of the generation that served it.
+    /// Number of the generation that served the request or session.
     pub fn generation(&self) -> u64 {
         self.source().generation
     }
@@ -338,7 +338,7 @@ impl<'a> Record<'a> {
         self.text(TextField::Method)
     }
 
-    /// Host that the client asked for.
+    /// Host that the client requested.
     pub fn host(&self) -> &'a [u8] {
         self.text(TextField::Host)
     }
@@ -356,7 +356,7 @@ impl<'a> Record<'a> {
         self.text(TextField::TraceId)
     }
 
-    /// `HTTP/1.1`, for example, or `TCP`.
+    /// The protocol, such as `HTTP/1.1` or `TCP`.
     pub fn protocol(&self) -> &'static str {
         self.entry.protocol
     }
@@ -366,12 +366,12 @@ impl<'a> Record<'a> {
         self.entry.status
     }
 
-    /// Bytes that the client sent.
+    /// Bytes received from the client.
     pub fn received(&self) -> u64 {
         self.entry.received
     }
 
-    /// Bytes that the client got.
+    /// Bytes sent to the client.
     pub fn sent(&self) -> u64 {
         self.entry.sent
     }
@@ -380,22 +380,22 @@ impl<'a> Record<'a> {
         self.entry.duration
     }
 
-    /// Time until the head of the response; `None` if there was none.
+    /// Time until the response head; `None` if there was no response.
     pub fn first_byte(&self) -> Option<Duration> {
         self.entry.first_byte
     }
 
-    /// Address of the last target that was asked.
+    /// Address of the last target that was tried.
     pub fn target(&self) -> Option<&'a Address> {
         self.entry.target.as_ref()
     }
 
-    /// How many times a target was chosen.
+    /// Number of upstream attempts.
     pub fn tries(&self) -> u32 {
         self.entry.tries
     }
 
-    /// Version of TLS between the client and this proxy: `1.2`, `1.3`, or empty.
+    /// TLS version between the client and this proxy: `1.2`, `1.3`, or empty.
     pub fn tls(&self) -> &'static str {
         match self.entry.tls {
             None => "",
@@ -404,7 +404,7 @@ impl<'a> Record<'a> {
         }
     }
 
-    /// Name of the route that took the request; empty if none did.
+    /// Name of the route that matched the request; empty if none did.
     pub fn route(&self) -> &'a str {
         let route = self.entry.route.and_then(|route| self.source().routes.get(route as usize));
         route.map_or("", |name| name)
@@ -414,7 +414,7 @@ impl<'a> Record<'a> {
         self.entry.reason
     }
 
-    /// Header fields that the app logs, with their values. A field that the request did not have is empty.
+    /// The headers that the app logs, with their values. The value of a missing header is empty.
     pub fn headers(&self) -> impl Iterator<Item = (&'a str, &'a [u8])> {
         let mut rest = self.header_values();
         let names = if self.entry.kind == Kind::Request { self.source().headers.as_slice() } else { &[] };
@@ -432,7 +432,7 @@ impl<'a> Record<'a> {
         &self.record_text()[before..][..usize::from(lengths[text as usize])]
     }
 
-    /// The values of the logged headers, each behind its length. Empty if the request could not be parsed.
+    /// The values of the logged headers, each prefixed with its length. Empty if the request could not be parsed.
     fn header_values(&self) -> &'a [u8] {
         &self.record_text()[self.entry.text_lengths.iter().copied().map(usize::from).sum::<usize>()..]
     }

@@ -1,4 +1,4 @@
-//! Receivers of lines: stdout, files, the journal, and syslog over UDP, TCP or a socket of this machine.
+//! Access log sinks: stdout, files, the systemd journal, and syslog over UDP, TCP or a Unix socket.
 
 use std::{
     fs::{File, OpenOptions},
@@ -27,12 +27,12 @@ use crate::{
 const JOURNAL_SOCKET: &str = "/run/systemd/journal/socket";
 /// Facility `local0` and severity `info` (RFC 5424 §6.2.1).
 const PRIORITY: &str = "134";
-/// How long a receiver may take to accept a connection, and to take lines.
+/// Timeout for connecting to a sink and writing a group of lines to it.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long lines are dropped after a receiver was not there, before it is tried again.
+/// How long lines are dropped after a sink has failed, before it is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Lines for one receiver, each with its end.
+/// Newline-terminated log lines for one sink.
 #[derive(Default)]
 pub(super) struct Lines {
     text: Vec<u8>,
@@ -55,14 +55,14 @@ impl Lines {
         self.ends.len() as u64
     }
 
-    /// The lines one by one, without their last `cut` bytes.
+    /// Iterates over the lines, without their last `trim` bytes.
     fn iter(&self, trim: usize) -> impl Iterator<Item = &[u8]> {
         let begins = std::iter::once(0).chain(self.ends.iter().copied());
         begins.zip(&self.ends).map(move |(begin, end)| &self.text[begin..end - trim])
     }
 }
 
-/// Writes what a receiver wants in front of a line.
+/// Writes the journal or syslog header that precedes a line, if the sink needs one.
 pub(super) fn write_prefix(record: Record<'_>, config: &LogConfig, out: &mut Vec<u8>) {
     match config.to {
         LogTo::Nowhere | LogTo::Stdout | LogTo::File(_) => {}
@@ -71,7 +71,7 @@ pub(super) fn write_prefix(record: Record<'_>, config: &LogConfig, out: &mut Vec
             out.extend_from_slice(record.app().as_bytes());
             out.extend_from_slice(b"\nMESSAGE=");
         }
-        // RFC 5424 §6: priority, version, time, host, program, process, kind of message, structured data.
+        // RFC 5424 §6: PRI, VERSION, TIMESTAMP, HOSTNAME, APP-NAME, PROCID, MSGID, STRUCTURED-DATA.
         LogTo::SyslogUdp(_) | LogTo::SyslogTcp(_) | LogTo::SyslogUnix(_) => {
             out.extend_from_slice(format!("<{PRIORITY}>1 ").as_bytes());
             format::write_rfc3339(record.time_micros(), out);
@@ -87,7 +87,7 @@ fn is_syslog_hostname(text: &str) -> bool {
     text.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
-/// Writes lines as they come, until there are no more.
+/// Writes queued lines to a sink until the queue is closed.
 pub(super) async fn run(to: LogTo, mut queue: mpsc::Receiver<Lines>) {
     let mut sink = None;
     let mut failed_at: Option<Instant> = None;
@@ -105,20 +105,20 @@ pub(super) async fn run(to: LogTo, mut queue: mpsc::Receiver<Lines>) {
                 metrics::log_lines("", count);
                 sink = Some(open);
                 if failed_at.take().is_some() {
-                    info!(?to, "access log is written again");
+                    info!(?to, "access log writes have resumed");
                 }
             }
             Err(error) => {
                 metrics::log_lines("receiver", count);
                 if failed_at.replace(Instant::now()).is_none() {
-                    warn!(?to, %error, "access log is not written");
+                    warn!(?to, %error, "failed to write the access log");
                 }
             }
         }
     }
 }
 
-/// An open receiver.
+/// The open file or socket of a log sink.
 enum OpenSink {
     Stdout,
     File(LogFile),
@@ -137,7 +137,7 @@ async fn write(to: &LogTo, sink: Option<OpenSink>, lines: Lines) -> io::Result<O
         // Disks, pipes and terminals may block.
         OpenSink::Stdout => run_blocking(move || io::stdout().lock().write_all(&lines.text)).await?,
         OpenSink::File(_) => {
-            let OpenSink::File(file) = sink else { unreachable!("it is a file") };
+            let OpenSink::File(file) = sink else { unreachable!("the sink was matched as a file") };
             return run_file_operation(file.path.clone(), move |_| file.write(&lines.text))
                 .await
                 .map(OpenSink::File);
@@ -148,7 +148,7 @@ async fn write(to: &LogTo, sink: Option<OpenSink>, lines: Lines) -> io::Result<O
             }
         }
         OpenSink::Unix(socket) => {
-            // In the journal's protocol every field has an end, the last one as well.
+            // In the journal protocol every field ends with a newline, including the last one.
             for line in lines.iter(if *to == LogTo::Journal { 0 } else { 1 }) {
                 socket.send(line).await?;
             }
@@ -195,7 +195,7 @@ fn connect_unix_datagram(path: &Path) -> io::Result<UnixDatagram> {
     Ok(socket)
 }
 
-/// Whether a receiver has not closed the connection. It never sends anything.
+/// Whether the syslog server has not closed the connection. The server never sends data.
 fn is_open(stream: &TcpStream) -> bool {
     matches!(stream.try_read(&mut [0]), Err(error) if error.kind() == io::ErrorKind::WouldBlock)
 }
@@ -214,11 +214,11 @@ async fn run_file_operation<T: Send + 'static>(
     run_blocking(move || disk::tracked(&path, work)).await
 }
 
-/// A file that is appended to.
+/// A log file opened for appending.
 struct LogFile {
     path: PathBuf,
     file: File,
-    /// Device and number of the file, by which it is known whatever its name is.
+    /// Device and inode number, which identify the file even after a rename.
     id: (u64, u64),
 }
 
@@ -232,8 +232,7 @@ impl LogFile {
         Ok(LogFile { path, file, id: (metadata.dev(), metadata.ino()) })
     }
 
-    /// Appends text. If the file was renamed or removed, a new one is opened first: that is all that a program that
-    /// rotates logs needs.
+    /// Appends text. If the file was renamed or removed, a new one is opened first, so log rotation needs no signal.
     fn write(mut self, text: &[u8]) -> io::Result<LogFile> {
         let is_same =
             std::fs::metadata(&self.path).is_ok_and(|metadata| (metadata.dev(), metadata.ino()) == self.id);

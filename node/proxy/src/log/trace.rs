@@ -1,7 +1,7 @@
-//! Traces of requests, for apps that want them and while somebody takes them, see [`Traces`].
+//! Request tracing, for apps that enable it and only while there is a consumer, see [`Traces`].
 //!
-//! A trace comes and goes in the field `traceparent` (W3C Trace Context). Who sends a request with a trace has decided
-//! whether it is recorded; of the others, a share begins a trace here.
+//! Trace context is propagated in the `traceparent` header (W3C Trace Context). A request with that header keeps its
+//! sender's sampling decision; of the other requests, a sampled fraction starts a new trace here.
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -22,30 +22,30 @@ use crate::{
 
 pub(super) const TRACE_PARENT: &str = "traceparent";
 pub(super) const TRACE_STATE: &str = "tracestate";
-/// How many batches with traces may wait for whoever takes them. One has up to 256 requests.
+/// How many batches with traces may be queued for the consumer. A batch has up to 256 requests.
 const QUEUED_BATCHES_MAX: usize = 256;
 
-/// The identity of a span, of which a trace has one for each step.
+/// The id of a span within a trace.
 pub type SpanId = [u8; 8];
 
-/// A well-formed `traceparent`.
+/// A parsed `traceparent` header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct TraceParent<'a> {
-    /// The trace, as 32 hexadecimal digits.
+    /// The trace id, as 32 hexadecimal digits.
     pub(super) trace_id: &'a [u8],
     pub(super) span_id: SpanId,
-    /// Whether the sender records the trace.
+    /// Whether the sampled flag is set.
     pub(super) is_sampled: bool,
 }
 
 impl<'a> TraceParent<'a> {
-    /// Reads a `traceparent` (W3C Trace Context §3.2.2). `None`: it is malformed.
+    /// Parses a `traceparent` header (W3C Trace Context §3.2.2). Returns `None` if it is malformed.
     pub(super) fn parse(text: &'a [u8]) -> Option<TraceParent<'a>> {
         let is_hex = |part: &[u8]| part.iter().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
         let [version, trace_id, span, flags] =
             [text.get(..2)?, text.get(3..35)?, text.get(36..52)?, text.get(53..55)?];
         let has_dashes = [2, 35, 52].iter().all(|at| text[*at] == b'-');
-        // Later versions may have more behind this.
+        // Later versions may append more fields.
         let is_valid_version = version != b"ff" && (text.len() == 55 || version != b"00" && text[55] == b'-');
         let is_nonzero = |part: &[u8]| part.iter().any(|digit| *digit != b'0');
         let are_hex = [version, trace_id, span, flags].into_iter().all(is_hex);
@@ -60,17 +60,17 @@ impl<'a> TraceParent<'a> {
     }
 }
 
-/// What is recorded of a traced request besides its record.
+/// The span of a traced request, stored alongside its access log record.
 #[derive(Clone, Debug)]
 pub(super) struct Span {
     pub(super) id: SpanId,
-    /// The span of the client; `None`: the trace begins here.
+    /// The client's span id; `None` if the trace starts at this proxy.
     pub(super) parent: Option<SpanId>,
     pub(super) attempts: Vec<attempts::AttemptRecord>,
 }
 
 impl Span {
-    /// Begins the span of a request; `None` if the request is not traced.
+    /// Starts the span of a request; `None` if the request is not traced.
     pub(super) fn start(worker: &Worker, worker_config: &WorkerConfig, request: &Head) -> Option<Box<Span>> {
         let trace = worker_config.local.generation.config.trace.as_ref()?;
         if worker_config.shared.is_probe_listener || !worker.log.is_traced() {
@@ -82,7 +82,7 @@ impl Span {
         let should_trace =
             incoming.map_or_else(|| should_sample(trace.sample, worker), |parent| parent.is_sampled);
         should_trace.then(|| {
-            // An id of zero means that there is none.
+            // An all-zero span id is invalid.
             let id = worker.random().max(1).to_be_bytes();
             Box::new(Span { id, parent: incoming.map(|parent| parent.span_id), attempts: Vec::new() })
         })
@@ -93,14 +93,14 @@ impl Span {
     }
 }
 
-/// Takes the traces of all apps. While there is none, no request is traced.
+/// The consumer of the traces of all apps. While there is no consumer, no request is traced.
 pub struct Traces {
     log: Arc<AccessLog>,
     batches: mpsc::Receiver<Arc<Batch>>,
 }
 
 impl Traces {
-    /// Replaces whoever took the traces before.
+    /// Creates the trace consumer, replacing any previous one.
     pub(crate) fn new(log: &Arc<AccessLog>) -> Traces {
         let (sender, batches) = mpsc::channel(QUEUED_BATCHES_MAX);
         *log.lock_trace_sender() = Some(sender);
@@ -108,13 +108,13 @@ impl Traces {
         Traces { log: Arc::clone(log), batches }
     }
 
-    /// Returns the next batch that has traced requests; `None`: the proxy has ended, or somebody else takes them.
-    /// Cancel-safe.
+    /// Returns the next batch with traced requests, or `None` if the proxy has shut down or another consumer has
+    /// replaced this one. Cancel-safe.
     pub async fn next(&mut self) -> Option<Arc<Batch>> {
         self.batches.recv().await
     }
 
-    /// Returns a batch that is there already.
+    /// Returns a batch that is already queued, without waiting.
     pub fn take(&mut self) -> Option<Arc<Batch>> {
         self.batches.try_recv().ok()
     }
@@ -123,7 +123,7 @@ impl Traces {
 impl Drop for Traces {
     fn drop(&mut self) {
         let mut trace_sender = self.log.lock_trace_sender();
-        // Somebody else may have taken over.
+        // Another consumer may have replaced this one.
         self.batches.close();
         if trace_sender.as_ref().is_some_and(mpsc::Sender::is_closed) {
             *trace_sender = None;
@@ -135,22 +135,22 @@ impl Drop for Traces {
 /// A traced request.
 #[derive(Clone, Copy)]
 pub struct Trace<'a> {
-    /// What a log would say of the request. Its path has a query only if the app logs queries.
+    /// The access log record of the request. Its path includes the query only if the app logs queries.
     pub record: Record<'a>,
     span: &'a Span,
 }
 
-/// One target that was asked for a traced request.
+/// One upstream attempt of a traced request.
 #[derive(Clone, Copy, Debug)]
 pub struct Attempt<'a> {
     pub target: &'a Address,
-    /// When the choice of the target began: it may have had to wait for one with room, or after a failure.
+    /// When target selection started. It may include a wait for capacity, or the backoff after a failure.
     pub choosing: SystemTime,
     pub chosen: SystemTime,
-    /// When the head of the answer was there, or the attempt had failed. For an attempt that was not waited for, the end
-    /// of the request.
+    /// When the response head arrived or the attempt failed. For an abandoned attempt, the end of the request.
     pub ended: SystemTime,
-    /// `served`, `error` (the target answered 500 or 501), `failed` (it did not serve), or empty if it was not waited for.
+    /// `served`, `error` (the target responded with 500 or 501), `failed` (it did not serve the request), or empty if
+    /// the attempt was abandoned.
     pub result: &'static str,
 }
 
@@ -166,7 +166,7 @@ impl<'a> Trace<'a> {
         self.span.id
     }
 
-    /// The span of the client; `None`: the trace begins here.
+    /// The client's span id; `None` if the trace starts at this proxy.
     pub fn parent(&self) -> Option<SpanId> {
         self.span.parent
     }

@@ -1,7 +1,6 @@
-//! The writer of the log: a thread that turns records into lines, and gives them to their receivers.
+//! The access log writer: a thread that formats records as lines, and sends them to their sinks.
 //!
-//! Each receiver has a task with a queue of its own, so that one which is slow or absent neither delays nor loses the
-//! lines of another.
+//! Each sink has its own task and queue, so that a slow or unavailable sink neither delays nor loses the lines of another.
 
 use std::{collections::BTreeMap, io, sync::Arc, thread, time::Duration};
 
@@ -21,11 +20,11 @@ use crate::{
     metrics,
 };
 
-/// How many pieces of up to 256 lines may wait for a receiver.
+/// How many groups of up to 256 lines may be queued for one sink.
 const QUEUE_MAX: usize = 64;
-/// How long a file or connection stays open without a line.
+/// How long an idle log file or connection stays open.
 const SINK_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long receivers may take to accept what is left when the proxy ends.
+/// How long sinks may take to write the remaining lines at shutdown.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 struct SinkHandle {
@@ -37,20 +36,20 @@ struct SinkHandle {
 struct Writer {
     sinks: BTreeMap<LogTo, SinkHandle>,
     tasks: JoinSet<()>,
-    /// Number of the last record.
+    /// Sequence number of the last record.
     last_sequence: u64,
 }
 
-/// Starts the thread. It ends when the log is dropped.
+/// Starts the writer thread. It exits when the log is dropped.
 pub(crate) fn start(log: &Arc<AccessLog>, inbox: mpsc::Receiver<WriterMessage>) -> io::Result<()> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let log = Arc::downgrade(log);
     let run = move || {
         runtime.block_on(run(log, inbox));
-        // Not dropped: a write to a file or to stdout may hang for ever.
+        // Dropping the runtime would block, because a write to a file or to stdout may hang forever.
         runtime.shutdown_background();
     };
-    // Nobody joins it: everything that matters is written before `AccessLog::end` returns.
+    // The thread is never joined: pending records are written before `AccessLog::flush` returns.
     thread::Builder::new().name("proxy-log".into()).spawn(run).map(drop)
 }
 
@@ -59,7 +58,7 @@ async fn run(log: std::sync::Weak<AccessLog>, mut inbox: mpsc::Receiver<WriterMe
     let mut sweep = interval(SINK_IDLE_TIMEOUT / 2);
     sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        // All arms are cancel-safe: they return one thing or nothing.
+        // All arms are cancel-safe: each yields one item or nothing.
         tokio::select! {
             message = inbox.recv() => match message {
                 Some(WriterMessage::Batch(batch)) => {
@@ -74,7 +73,7 @@ async fn run(log: std::sync::Weak<AccessLog>, mut inbox: mpsc::Receiver<WriterMe
                 }
                 Some(WriterMessage::Flush(done)) => {
                     writer.flush().await;
-                    // Whoever asked may not wait any more.
+                    // The caller may have stopped waiting.
                     let _closed = done.send(());
                 }
                 None => return,
@@ -86,9 +85,9 @@ async fn run(log: std::sync::Weak<AccessLog>, mut inbox: mpsc::Receiver<WriterMe
 }
 
 impl Writer {
-    /// Writes the lines of a batch, and numbers its records.
+    /// Assigns sequence numbers to the records of a batch, and sends their lines to the sinks.
     fn write_batch(&mut self, mut batch: Batch) -> Batch {
-        #[allow(clippy::disallowed_methods, reason = "the time of day is what lines have")]
+        #[allow(clippy::disallowed_methods, reason = "log lines need wall-clock time")]
         let wall_clock = std::time::SystemTime::now();
         batch.clock_reference = Some((Instant::now().into_std(), wall_clock));
         batch.first_sequence = self.last_sequence + batch.lost + 1;
@@ -120,18 +119,18 @@ impl Writer {
             self.tasks.spawn(sink::run(to.clone(), queue));
             self.sinks.insert(to.clone(), SinkHandle { lines: sender, last_used: Instant::now() });
         }
-        let handle = self.sinks.get_mut(to).expect("it was added");
+        let handle = self.sinks.get_mut(to).expect("the sink was just inserted");
         handle.last_used = Instant::now();
         if let Err(full) = handle.lines.try_send(lines) {
             metrics::log_lines("receiver", full.into_inner().len());
         }
     }
 
-    /// Gives every receiver the time to accept what waits for it.
+    /// Closes all sinks, and gives them time to write their queued lines.
     async fn flush(&mut self) {
         self.sinks.clear();
         let all = async { while self.tasks.join_next().await.is_some() {} };
-        // One that takes longer loses its last lines.
+        // A sink that takes longer loses its last lines.
         let _timed_out = timeout(FLUSH_TIMEOUT, all).await;
     }
 }

@@ -1,13 +1,13 @@
-//! Every metric of the proxy, with its labels and its meaning. Recorders, `/metrics` and the docs read it here.
+//! Every metric of the proxy, with its labels and description. Recorders, `/metrics` and the docs all use this table.
 
 use metrics::{Unit, describe_counter, describe_gauge, describe_histogram};
 
-/// A metric, of which there is one series for each combination of its labels.
+/// A metric family, which has one series for each combination of label values.
 #[derive(Clone, Copy, Debug)]
 pub struct Family {
     pub kind: Kind,
     pub name: &'static str,
-    /// Labels in order, each with all values that it can have. [`ANY`] stands for names that come from specs and settings.
+    /// The labels in order, each with all its possible values. [`ANY`] stands for names that come from specs and settings.
     pub labels: &'static [(&'static str, &'static [&'static str])],
     pub help: &'static str,
 }
@@ -19,7 +19,7 @@ pub enum Kind {
     Histogram,
 }
 
-/// Values of a label that are names of apps, ports, targets and the like.
+/// Marks a label whose values are not a fixed set, but names of apps, ports, targets and the like.
 pub const ANY: &[&str] = &[];
 
 pub const fn counter(name: &'static str, labels: &'static [Label], help: &'static str) -> Family {
@@ -75,7 +75,7 @@ const LIMITS: [&str; 27] = [
     "unclaimed_host",
 ];
 
-/// The metrics of the proxy by what they are about.
+/// The proxy's metrics, grouped by topic.
 pub const FAMILIES: &[(&str, &[Family])] = &[
     (
         "Connections",
@@ -83,25 +83,25 @@ pub const FAMILIES: &[(&str, &[Family])] = &[
             counter(
                 "flotilla_connections_opened_total",
                 &[APP, PORT, ("protocol", &["tcp", "http", "http3", "udp"])],
-                "Connections accepted, and UDP sessions begun",
+                "Connections accepted and UDP sessions started",
             ),
             counter(
                 "flotilla_connections_closed_total",
                 &[APP, ("reason", &["done", "reset", "idle", "cut", "no_target"])],
-                "Connections that ended; `cut` means at the deadline of a drain",
+                "Connections closed; `cut` means aborted at a drain deadline",
             ),
             counter(
                 "flotilla_connections_rejected_total",
                 &[APP, ("reason", &["limit", "overload", "no_target", "acl", "proxy_header"])],
-                "Connections closed right after accept",
+                "Connections rejected immediately after accept",
             ),
-            gauge("flotilla_connections_active", &[APP, PORT], "Connections open now"),
+            gauge("flotilla_connections_active", &[APP, PORT], "Currently open connections"),
             gauge(
                 "flotilla_connections_parked",
                 &[APP],
-                "HTTP/1.1 connections open now and idle for a while",
+                "Idle HTTP/1.1 keep-alive connections that are currently parked without a task",
             ),
-            histogram("flotilla_connection_duration_seconds", &[APP], "Life of a connection"),
+            histogram("flotilla_connection_duration_seconds", &[APP], "Connection duration"),
             counter(
                 "flotilla_received_bytes_total",
                 &[APP, SIDE],
@@ -116,32 +116,32 @@ pub const FAMILIES: &[(&str, &[Family])] = &[
             counter(
                 "flotilla_udp_unsent_total",
                 &[APP],
-                "Datagrams that the kernel did not take: its buffer was full, or there was no way to the receiver",
+                "Datagrams that could not be sent: the socket buffer was full, or the destination was unreachable",
             ),
             counter(
                 "flotilla_tls_handshakes_total",
                 &[APP, ("result", &["ok", "failed", "timeout"]), ("version", &["1.2", "1.3", ""])],
-                "TLS handshakes with clients; one that failed has no version",
+                "TLS handshakes with clients; `version` is empty for failed handshakes",
             ),
             counter(
                 "flotilla_tls_handshake_failures_total",
                 &[APP, ("reason", &crate::tls::failure::REASONS)],
-                "TLS handshakes with clients that failed; the node's log has a line for each reason and second",
+                "Failed TLS handshakes with clients; the node logs one line per reason per second",
             ),
             gauge(
                 "flotilla_tls_certificate_not_before_timestamp_seconds",
                 &[("certificate", ANY)],
-                "When a certificate that is served became valid, in seconds since 1970",
+                "Start of the validity period of a served certificate, as a Unix timestamp",
             ),
             gauge(
                 "flotilla_tls_certificate_not_after_timestamp_seconds",
                 &[("certificate", ANY)],
-                "When a certificate that is served expires, in seconds since 1970",
+                "Expiry time of a served certificate, as a Unix timestamp",
             ),
             counter(
                 "flotilla_tls_certificates_reloaded_total",
                 &[("result", &["ok", "failed"])],
-                "Times that changed certificate files were read",
+                "Reloads of changed certificate files",
             ),
         ],
     ),
@@ -151,17 +151,17 @@ pub const FAMILIES: &[(&str, &[Family])] = &[
             counter(
                 "flotilla_http_requests_total",
                 &[APP, PORT, ("code_class", &["1xx", "2xx", "3xx", "4xx", "5xx"]), ROUTE],
-                "Requests answered; `route` is empty where no route took the request",
+                "Completed HTTP requests; `route` is empty if no route matched",
             ),
             histogram(
                 "flotilla_http_request_duration_seconds",
                 &[APP],
-                "From the head of a request to the end of its response",
+                "Time from the request head to the end of the response",
             ),
             histogram(
                 "flotilla_http_time_to_first_byte_seconds",
                 &[APP],
-                "From the head of a request to the head of its response",
+                "Time from the request head to the response head",
             ),
             counter("flotilla_http_request_bytes_total", &[APP], "Bytes of request bodies forwarded"),
             counter("flotilla_http_response_bytes_total", &[APP], "Bytes of response bodies forwarded"),
@@ -169,28 +169,28 @@ pub const FAMILIES: &[(&str, &[Family])] = &[
             counter(
                 "flotilla_http_retries_total",
                 &[APP, ("result", &["ok", "failed", "over_budget"])],
-                "Requests tried again",
+                "Request retries",
             ),
             counter(
                 "flotilla_http_hedges_total",
                 &[APP],
-                "Requests asked at a further endpoint because the answer took long",
+                "Hedged requests sent to an additional endpoint because the response was slow",
             ),
             counter(
                 "flotilla_http_mirrored_total",
                 &[APP, ("result", &["ok", "failed", "too_large", "over_limit", "unfinished"])],
-                "Requests copied to another pool, or not",
+                "Requests selected for mirroring to another pool, by result",
             ),
-            counter("flotilla_http_compressed_total", &[APP], "Responses compressed on their way"),
+            counter("flotilla_http_compressed_total", &[APP], "Responses compressed by the proxy"),
             counter(
                 "flotilla_http_compressed_bytes_total",
                 &[APP],
-                "Bytes of compressed responses, before that",
+                "Size of compressed responses before compression, in bytes",
             ),
             counter(
                 "flotilla_http_rule_failures_total",
                 &[APP],
-                "Rules of routes that could not be evaluated for a request",
+                "Failed evaluations of a route's CEL expression",
             ),
         ],
     ),
@@ -200,7 +200,7 @@ pub const FAMILIES: &[(&str, &[Family])] = &[
             counter(
                 "flotilla_filter_failures_total",
                 &[APP, FILTER],
-                "Times that a WebAssembly filter broke off or took too long",
+                "Times that a WebAssembly filter failed or timed out",
             ),
             counter("flotilla_filter_counter_total", &[APP, FILTER, NAME], "Counters that filters define"),
             gauge("flotilla_filter_gauge", &[APP, FILTER, NAME], "Gauges that filters define"),
@@ -212,7 +212,7 @@ pub const FAMILIES: &[(&str, &[Family])] = &[
             counter(
                 "flotilla_filter_observed_total",
                 &[APP, FILTER, NAME],
-                "Sum of these observations, in the filter's own unit",
+                "Sum of the observations in histograms that filters define, in the filter's own unit",
             ),
         ],
     ),
@@ -222,34 +222,34 @@ pub const FAMILIES: &[(&str, &[Family])] = &[
             histogram(
                 "flotilla_route_request_duration_seconds",
                 &[APP, ROUTE],
-                "From the head of a request to the end of its response; of apps with `metrics.detail = \"route\"` or `\"target\"`",
+                "Time from the request head to the end of the response; only for apps with `metrics.detail = \"route\"` or `\"target\"`",
             ),
             counter(
                 "flotilla_target_requests_total",
                 &[APP, TARGET, ("result", &["served", "error", "failed"])],
-                "Requests and sessions sent to a target; `error` is a 500 or 501, `failed` an answer that says that it cannot serve, or none; of apps with `metrics.detail = \"target\"`",
+                "Requests and sessions sent to a target; `error` is a 500 or 501, `failed` is no response or one that signals unavailability; only for apps with `metrics.detail = \"target\"`",
             ),
             histogram(
                 "flotilla_target_response_duration_seconds",
                 &[APP, TARGET],
-                "From the choice of a target to the head of its response, or to the connection of a session; of apps with `metrics.detail = \"target\"`",
+                "Time from target selection to the response head, or until a session is connected; only for apps with `metrics.detail = \"target\"`",
             ),
         ],
     ),
     (
         "Access logs and traces",
         &[
-            counter("flotilla_log_lines_total", &[], "Lines of access logs that were written"),
+            counter("flotilla_log_lines_total", &[], "Access log lines written"),
             counter(
                 "flotilla_log_lines_lost_total",
                 &[("reason", &["traffic", "receiver"])],
-                "Lines of access logs that were lost: there was too much traffic, or their receiver was slow or absent",
+                "Access log lines dropped because of too much traffic, or because the log sink was slow or unavailable",
             ),
-            counter("flotilla_traces_total", &[], "Traced requests whose spans were taken by their receiver"),
+            counter("flotilla_traces_total", &[], "Traced requests whose spans the OTLP collector accepted"),
             counter(
                 "flotilla_traces_lost_total",
                 &[("reason", &["traffic", "receiver"])],
-                "Traced requests whose spans were lost: there was too much traffic, or their receiver was slow, absent or refused them",
+                "Traced requests whose spans were dropped because of too much traffic, or because the OTLP collector was slow, unavailable or rejected them",
             ),
         ],
     ),
@@ -263,27 +263,19 @@ pub const FAMILIES: &[(&str, &[Family])] = &[
                     ("guard", &["basic", "jwt", "forward", "ext_authz"]),
                     ("reason", &["denied", "failed"]),
                 ],
-                "Requests that a guard turned away; `failed` means that it could not be asked in time",
+                "Requests rejected by authentication or authorization; `failed` means that the check could not be completed in time",
             ),
-            counter(
-                "flotilla_access_keys_failed_total",
-                &[APP],
-                "Times that the keys of tokens could not be fetched",
-            ),
-            counter(
-                "flotilla_rate_limited_total",
-                &[APP],
-                "Requests refused because their client asks too often",
-            ),
-            gauge("flotilla_requests_pending", &[APP], "Requests and sessions that wait for room"),
+            counter("flotilla_access_keys_failed_total", &[APP], "Failed attempts to fetch a JWKS"),
+            counter("flotilla_rate_limited_total", &[APP], "Requests rejected by a rate limit"),
+            gauge("flotilla_requests_pending", &[APP], "Requests and sessions queued at a concurrency limit"),
             counter("flotilla_limit_hits_total", &[("limit", &LIMITS)], "Times that a limit was reached"),
             gauge("flotilla_memory_used_bytes", &[], "Anonymous memory of the process"),
             gauge(
                 "flotilla_memory_budget_bytes",
                 &[],
-                "Memory that the process may have; connections may fill 95 percent of it",
+                "Memory budget of the process; connections may use 95 percent of it",
             ),
-            gauge("flotilla_overloaded", &[], "1 while new connections are turned away for want of memory"),
+            gauge("flotilla_overloaded", &[], "1 while new connections are rejected because memory is low"),
         ],
     ),
     (
@@ -292,19 +284,23 @@ pub const FAMILIES: &[(&str, &[Family])] = &[
             gauge(
                 "flotilla_target_healthy",
                 &[APP, TARGET],
-                "1 while an endpoint of the target passes its checks",
+                "1 while an endpoint of the target passes its health checks",
             ),
             counter(
                 "flotilla_target_health_checks_total",
                 &[APP, ("result", &["pass", "fail"])],
-                "Checks of endpoints",
+                "Health checks of endpoints",
             ),
             counter(
                 "flotilla_target_ejections_total",
                 &[APP, TARGET],
-                "Endpoints taken out because of failures in a row",
+                "Endpoints ejected after consecutive failures",
             ),
-            gauge("flotilla_circuit_state", &[APP, TARGET], "0 = closed, 1 = half open, 2 = open"),
+            gauge(
+                "flotilla_circuit_state",
+                &[APP, TARGET],
+                "Circuit breaker state: 0 = closed, 1 = half open, 2 = open",
+            ),
             gauge("flotilla_target_load", &[APP, TARGET], "Requests and sessions in flight"),
             counter(
                 "flotilla_upstream_connects_total",
@@ -320,12 +316,12 @@ pub const FAMILIES: &[(&str, &[Family])] = &[
             counter(
                 "flotilla_upstream_pool_requests_total",
                 &[APP, ("result", &["hit", "new"])],
-                "Requests that found an idle connection, or had to open one",
+                "Requests that reused a pooled connection (`hit`) or opened one (`new`)",
             ),
             counter(
                 "flotilla_dns_lookups_total",
                 &[("result", &["ok", "failed"])],
-                "Names and services of targets looked up",
+                "DNS lookups of target host names and services",
             ),
         ],
     ),
@@ -335,35 +331,31 @@ pub const FAMILIES: &[(&str, &[Family])] = &[
             gauge(
                 "flotilla_listeners",
                 &[APP, PORT, ("state", &["serving", "draining"])],
-                "1 in the state that a listening port is in",
+                "1 for the current state of a listening port",
             ),
-            gauge("flotilla_listener_generation", &[APP], "The generation that serves"),
+            gauge("flotilla_listener_generation", &[APP], "The generation that currently serves the app"),
             histogram(
                 "flotilla_listener_drain_duration_seconds",
                 &[APP],
-                "From the moment that a port is not wanted any more until it is closed",
+                "Time from when a port is no longer needed until it is closed",
             ),
             counter(
                 "flotilla_listener_drain_forced_total",
                 &[APP],
-                "Generations whose last sessions were cut at the deadline",
+                "Generations whose remaining sessions were aborted at the drain deadline",
             ),
-            counter(
-                "flotilla_listener_restarts_total",
-                &[APP],
-                "Accept tasks that died and were started again",
-            ),
+            counter("flotilla_listener_restarts_total", &[APP], "Accept tasks that died and were restarted"),
             counter(
                 "flotilla_worker_stalls_total",
                 &[],
-                "Times a traffic thread made no progress for seconds",
+                "Times that a worker thread made no progress for several seconds",
             ),
         ],
     ),
 ];
 
 impl Family {
-    /// Tells the recorder what the metric means, and its unit, which is the end of its name.
+    /// Registers the metric's description with the recorder, along with the unit that the suffix of its name implies.
     pub fn describe(&self) {
         let name = self.name.trim_end_matches("_total");
         let unit = match name.rsplit('_').next() {
@@ -378,7 +370,7 @@ impl Family {
         }
     }
 
-    /// Whether a series with these labels belongs to the metric.
+    /// Whether a series with these labels belongs to this family.
     pub fn has<'a>(&self, labels: impl Iterator<Item = (&'a str, &'a str)>) -> bool {
         let mut found = 0;
         let all_known = labels.inspect(|_| found += 1).all(|(key, value)| {

@@ -1,7 +1,7 @@
-//! The table that finds the app for a host name, among any number of apps.
+//! Maps host names to apps, for any number of apps.
 //!
-//! The table is a value. A change makes a new table that shares all shards it did not touch, so claiming one name among
-//! a hundred thousand copies only a few hundred.
+//! The table is copy-on-write. A modified clone shares all untouched shards with the original, so adding one name to a
+//! hundred thousand copies only a few hundred entries.
 
 use std::{
     collections::HashMap,
@@ -108,7 +108,7 @@ impl ShardedMap {
 mod tests {
     use super::*;
 
-    /// Builds a table from words of the form `app=name`.
+    /// Builds a table from whitespace-separated `app=name` pairs.
     fn host_table(claims: &str) -> HostTable {
         let mut table = HostTable::default();
         for claim in claims.split_whitespace() {

@@ -1,4 +1,4 @@
-//! The host names that an app claims on a port, and the terms on which apps can share the port.
+//! The host names that an app claims on a port, and the settings that apps must agree on to share the port.
 
 use std::{collections::BTreeSet, fmt};
 
@@ -9,7 +9,7 @@ use crate::{
     http::ip_host,
 };
 
-/// A name that only one app can have on a port, in lower case and without a trailing dot.
+/// A host name or wildcard that only one app can own on a port, in lower case and without a trailing dot.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum HostClaim {
     /// All names that no other app claims.
@@ -48,13 +48,13 @@ impl fmt::Display for HostClaim {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct HostClaims {
     pub(crate) names: BTreeSet<HostClaim>,
-    /// Whether the app answers all other names itself, as long as it has the port to itself.
+    /// Whether the app also handles all other host names while it is the only app on the port.
     pub(crate) is_catch_all_if_exclusive: bool,
 }
 
 impl HostClaims {
-    /// Returns the hosts of the port; if it has none, the hosts of the routes, if every request must match one;
-    /// otherwise all names.
+    /// Returns the hosts configured on the port. If there are none, returns the hosts of the routes if every request
+    /// must match one of them, and otherwise the catch-all claim.
     pub(crate) fn of(app: &AppConfig, port: &PortConfig) -> HostClaims {
         if !port.hosts.is_empty() {
             let names = port.hosts.iter().map(|host| HostClaim::parse(host)).collect();
@@ -76,11 +76,11 @@ impl HostClaims {
     }
 }
 
-/// Settings that must be known before the app of a connection is, so that all apps of a port need the same ones.
+/// Port settings that apply before the app of a connection is known, and so must be equal for all apps on the port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SharedSettings<'a> {
     protocol: Protocol,
-    /// Each app has TLS settings of its own: the server name chooses them.
+    /// Only the use of TLS must match: each app has its own TLS settings, selected by SNI.
     has_tls: bool,
     proxy_protocol: ProxyProtocol,
     trusted_proxies: &'a [IpNet],
@@ -100,7 +100,7 @@ impl SharedSettings<'_> {
             hosts: _,
             answers: _,
             socket,
-            // This may differ between apps, because the host of the request already tells the app.
+            // This may differ between apps, because the request's host already identifies the app.
             redirect_https: _,
         } = port;
         SharedSettings {
@@ -112,12 +112,12 @@ impl SharedSettings<'_> {
         }
     }
 
-    /// Returns the reason why two apps cannot share a port even for a moment; `None` if they can.
+    /// Returns the reason why two apps cannot share a port even temporarily; `None` if they can.
     pub(crate) fn conflict(&self, other: &SharedSettings<'_>) -> Option<&'static str> {
         if self.protocol != other.protocol {
             return Some("one speaks HTTP there and the other TCP");
         }
-        (self.has_tls != other.has_tls).then_some("one ends TLS there and the other does not")
+        (self.has_tls != other.has_tls).then_some("one terminates TLS there and the other does not")
     }
 
     /// Returns the reason why two apps cannot share a port; `None` if they can.

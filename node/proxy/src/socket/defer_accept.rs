@@ -1,7 +1,8 @@
-//! Lets the kernel keep a new connection until its first bytes have come (`TCP_DEFER_ACCEPT`, tcp(7)).
+//! Defers accepting a connection until its first bytes arrive (`TCP_DEFER_ACCEPT`, tcp(7)).
 //!
-//! A client that asks once is then served without ever being watched. A silent one is accepted a second late, and until then
-//! a close of the port would reset it. So only ports with many clients of the first kind defer, and they take longer to close.
+//! A client that sends a single request can then be served without registering its socket with epoll. A silent client
+//! is accepted a second late, and closing the port in the meantime would reset it. So the option is enabled only on
+//! ports with many single-request clients, and those ports take longer to close.
 
 use std::{io, sync::PoisonError, time::Duration};
 
@@ -10,33 +11,33 @@ use tokio::time::Instant;
 
 use super::PortSockets;
 
-/// How long the kernel keeps a silent client: until it repeats its SYN-ACK after a second, by a coarse timer.
+/// How long the kernel holds back a silent client: until it retransmits the SYN-ACK, after a second on a coarse timer.
 const DEFER_DELAY_MAX: Duration = Duration::from_millis(1100);
 
-/// Whether the sockets of a port defer.
+/// The `TCP_DEFER_ACCEPT` state of a port's sockets.
 #[derive(Debug, Default)]
 pub(super) struct DeferAccept {
-    /// Whether every client of the port speaks first.
+    /// Whether the option may be enabled, which requires a protocol in which the client sends first.
     is_allowed: bool,
     is_enabled: bool,
-    /// When the last client that was deferred will have been let through; `None`: deferring never ended.
+    /// When the last deferred connection will have reached the accept queue; `None` if the option was never turned off.
     drained_at: Option<Instant>,
 }
 
 impl DeferAccept {
-    /// Returns the state of sockets that another process has had.
+    /// Returns the state of sockets inherited from another process.
     pub(super) fn inherited(sockets: &[Socket]) -> DeferAccept {
         DeferAccept { is_enabled: sockets.iter().any(defers), ..DeferAccept::default() }
     }
 }
 
 impl PortSockets {
-    /// Notes that every client of the port speaks first.
+    /// Allows `TCP_DEFER_ACCEPT`, for a port on which every client sends first.
     pub(crate) fn allow_defer_accept(&self) {
         self.deferral.lock().unwrap_or_else(PoisonError::into_inner).is_allowed = true;
     }
 
-    /// Begins to defer, if that is allowed.
+    /// Enables `TCP_DEFER_ACCEPT`, if it is allowed.
     pub(crate) fn enable_defer_accept(&self) {
         let mut deferral = self.deferral.lock().unwrap_or_else(PoisonError::into_inner);
         if deferral.is_allowed && !deferral.is_enabled && !self.is_handed_off() {
@@ -45,7 +46,8 @@ impl PortSockets {
         }
     }
 
-    /// Ends deferring until it is allowed again. Returns from when on the kernel keeps nobody; `None`: it never has.
+    /// Disables `TCP_DEFER_ACCEPT` until it is allowed again. Returns the time after which the kernel holds back no
+    /// more connections; `None` if the option was never enabled.
     pub(crate) fn disable_defer_accept(&self) -> Option<Instant> {
         let mut deferral = self.deferral.lock().unwrap_or_else(PoisonError::into_inner);
         deferral.is_allowed = false;
@@ -58,7 +60,7 @@ impl PortSockets {
 
     fn set_defer_accept(&self, seconds: libc::c_int) {
         if let Err(error) = self.sockets.iter().try_for_each(|socket| set(socket, seconds)) {
-            tracing::warn!(%error, seconds, "defer accepting");
+            tracing::warn!(%error, seconds, "failed to set TCP_DEFER_ACCEPT");
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Grows the kernel's table of this process's descriptors before traffic needs the room.
+//! Grows the kernel's file descriptor table for this process before traffic needs it.
 //!
-//! Linux doubles the table when it is full. In a process with threads it then waits until every processor has passed
-//! through its scheduler (`expand_fdtable`, RCU), and each worker that opens a socket stands still for 10 to 20 ms.
+//! Linux doubles the table when it is full. In a multi-threaded process it then waits for an RCU grace period
+//! (`expand_fdtable`), which stalls each worker that opens a socket for 10 to 20 ms.
 
 use std::{io, os::unix::net::UnixDatagram};
 
@@ -10,10 +10,10 @@ use rustix::{
     process::{Resource, getrlimit},
 };
 
-/// Most descriptors that get room ahead, which is 2 MiB of the kernel. Beyond them the table grows when it has to.
+/// Maximum number of descriptors to preallocate, which takes 2 MiB of kernel memory. Beyond that the table grows on demand.
 const RESERVED_MAX: i32 = 1 << 18;
 
-/// Makes room for as many descriptors as the process may have. The table never shrinks.
+/// Grows the table to `RLIMIT_NOFILE` descriptors, but at most `RESERVED_MAX`. The table never shrinks.
 pub(crate) fn reserve() -> io::Result<()> {
     fcntl_dupfd_cloexec(UnixDatagram::unbound()?, target_size() - 1)?;
     Ok(())

@@ -1,4 +1,4 @@
-//! Marks outgoing TCP connections, so that a server on the same machine can tell what opened them.
+//! Marks outgoing TCP connections, so that a server on the same machine can identify their origin.
 //!
 //! A mark is a socket option that has no effect on a TCP connection, needs no privilege, and has the same default in IPv4
 //! and IPv6. From Linux 5.10 on, sock_diag(7) shows it to every process in the network namespace, whatever its user or PID
@@ -8,12 +8,13 @@ use std::os::fd::AsFd;
 
 use socket2::SockRef;
 
-/// What an outgoing connection is for.
+/// The purpose of an outgoing connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mark {
-    /// A configuration chose the destination, and a client may choose the bytes. `IP_MULTICAST_LOOP` is off.
+    /// Proxied traffic: a configuration chose the destination, and a client may control the bytes. Sets
+    /// `IP_MULTICAST_LOOP` to off.
     Proxied,
-    /// One node calls another on its own behalf. `IP_FREEBIND` is on, which matters only before the socket is bound.
+    /// A node's own call to another node. Sets `IP_FREEBIND`, which has no effect once the socket is bound.
     Peer,
 }
 

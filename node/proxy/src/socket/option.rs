@@ -1,4 +1,4 @@
-//! Socket options that no library has a function for.
+//! Gets and sets integer socket options that have no binding in a library.
 
 use std::{io, os::fd::AsRawFd as _};
 

@@ -1,12 +1,12 @@
-//! Finds the process that has a port, as well as `/proc` allows, for the error message of a refused bind.
+//! Finds the process that owns a port through `/proc` (best effort), for the error message of a failed bind.
 
 use std::fs;
 
 use crate::config::TransportProtocol;
 
-/// Returns the process that listens on `port`, as `name (pid 1)`. `None` if it cannot be seen.
+/// Returns the process that listens on `port`, as `name (pid 1)`. `None` if it is not visible to this process.
 pub(crate) fn of_port(port: u16, transport: TransportProtocol) -> Option<String> {
-    // A UDP socket has no state of its own for listening: without a peer it is closed (07).
+    // UDP has no listening state: an unconnected socket is reported as closed (07).
     let (tables, state) = match transport {
         TransportProtocol::Tcp => (["/proc/net/tcp", "/proc/net/tcp6"], "0A"),
         TransportProtocol::Udp => (["/proc/net/udp", "/proc/net/udp6"], "07"),

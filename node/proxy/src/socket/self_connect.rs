@@ -1,19 +1,20 @@
-//! Recognises a socket that is connected to itself.
+//! Detects a socket that is connected to itself.
 //!
-//! While a target on this machine is down, the kernel may give its port to the very socket that calls it. That socket would
-//! hear its own bytes as the answer, and keep the target from coming back.
+//! While a target on this machine is down, the kernel may pick the target's port as the ephemeral port of a socket that
+//! connects to it. That socket would receive its own bytes as the response, and keep the target from binding its port
+//! again.
 
 use std::{io, net::SocketAddr, os::fd::AsFd, time::Duration};
 
 use socket2::SockRef;
 
-/// Fails as a refused connection does if `socket`, which is connected to `target`, has that address itself.
+/// Fails with `ConnectionRefused` if `socket`, which is connected to `target`, also has that as its local address.
 pub(crate) fn reject_self_connect(socket: &impl AsFd, target: SocketAddr) -> io::Result<()> {
     let socket = SockRef::from(socket);
     if socket.local_addr()?.as_socket() != Some(target) {
         return Ok(());
     }
-    // An orderly close would hold the port for another minute.
+    // A graceful close would hold the port in TIME_WAIT for another minute.
     socket.set_linger(Some(Duration::ZERO))?;
     Err(io::ErrorKind::ConnectionRefused.into())
 }

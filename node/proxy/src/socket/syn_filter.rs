@@ -6,12 +6,11 @@ use socket2::{SockFilter, Socket};
 
 use super::option::set;
 
-/// Largest number of hops that a packet can have left. The systems of clients start with 64 or 128, even for packets to
-/// themselves.
+/// The maximum TTL (hop limit) of a packet. Client systems start with 64 or 128, even on loopback.
 const HOPS_MAX: libc::c_int = 255;
 
-/// Drops new SYNs with a filter, which does exactly that. Newer kernels allow filters on TCP sockets only with
-/// CAP_NET_ADMIN, so otherwise the number of hops is limited.
+/// Drops new SYNs with a BPF filter. Newer kernels allow filters on TCP sockets only with CAP_NET_ADMIN, so the
+/// fallback is to require a minimum TTL.
 pub(super) fn drop_syns(socket: &Socket) -> io::Result<()> {
     drop_with_bpf(socket).or_else(|_| drop_with_min_ttl(socket))
 }
@@ -34,9 +33,9 @@ fn drop_with_bpf(socket: &Socket) -> io::Result<()> {
     ])
 }
 
-/// Makes the listening socket drop every packet with fewer than 255 hops left (RFC 5082 §3), which are all SYNs.
-/// Packets of a handshake that has begun are matched to it first, so it finishes. Its connection inherits the limit,
-/// and needs [`lift_hop_limit`].
+/// Makes the listening socket drop every packet with a TTL below 255 (RFC 5082 §3), which covers all SYNs. Packets of a
+/// handshake in progress are matched to that handshake first, so it finishes. The resulting connection inherits the
+/// limit, and needs [`lift_hop_limit`].
 fn drop_with_min_ttl(socket: &Socket) -> io::Result<()> {
     set_min_ttl(socket, HOPS_MAX)
 }
@@ -69,7 +68,7 @@ mod tests {
     const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 
     /// Checks that a client whose handshake is unfinished when the SYNs are dropped is served, and that the next one
-    /// gets no answer.
+    /// gets no SYN-ACK.
     #[track_caller]
     fn check(listen: &str, clients: &[&str], drop_syns: fn(&Socket) -> io::Result<()>) {
         let listener = TcpListener::bind(listen).unwrap();

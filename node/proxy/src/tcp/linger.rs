@@ -1,8 +1,8 @@
-//! Finds out whether written data has reached the peer, so that closing a socket does not discard it.
+//! Waits until the peer has acknowledged all written data, so that closing a socket does not discard it.
 //!
 //! Closing a socket with a reset discards the data that the kernel has not delivered yet. If one side of a session
-//! breaks off, the other side should still get everything that was sent until then, and the reset after that. The same
-//! data is lost when a process exits and its network goes with it, as in a container.
+//! aborts, the other side should still receive everything that was sent until then, and the reset after that. The same
+//! data is lost when a process exits and its network namespace is destroyed, as in a container.
 
 use std::{future::poll_fn, pin::Pin, time::Duration};
 
@@ -13,10 +13,10 @@ use crate::{
     worker::{Worker, clock::Timer},
 };
 
-/// How long the other side may accept nothing at all before it gets the reset anyway.
+/// How long the peer may acknowledge no data at all before it is reset anyway.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Shortest and longest pause between two checks; it doubles each time. The kernel does not tell when everything has
-/// arrived.
+/// Minimum and maximum interval between two polls of the send queue; it doubles each time. The kernel has no event for
+/// an empty send queue.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
@@ -33,14 +33,14 @@ pub(crate) fn undelivered(to: &TcpStream) -> u32 {
 pub(crate) struct SendQueues(u32);
 
 impl SendQueues {
-    /// Takes a sample of the queued bytes. Returns whether there are some, and not as many as in the last sample.
+    /// Samples the number of queued bytes. Returns whether it is non-zero and differs from the last sample.
     pub(crate) fn are_draining(&mut self, queued: [u32; 2]) -> bool {
         let queued = queued[0].saturating_add(queued[1]);
         std::mem::replace(&mut self.0, queued) != queued && queued > 0
     }
 }
 
-/// Waits until everything that was written has arrived, as long as any of it does.
+/// Waits until all written data is acknowledged, or until delivery has stalled for `STALL_TIMEOUT`.
 pub(crate) async fn wait_delivered(worker: &Worker, timer: &Timer, to: &TcpStream) {
     let (mut min_left, mut pause) = (u32::MAX, PAUSE_MIN);
     let mut deadline = worker.clock.after(STALL_TIMEOUT);
@@ -59,7 +59,7 @@ pub(crate) async fn wait_delivered(worker: &Worker, timer: &Timer, to: &TcpStrea
     }
 }
 
-/// Waits until everything that was written has arrived, for a stream that may use TLS and hold data back itself.
+/// Flushes a stream, whose TLS layer may buffer data, and then waits until all written data is acknowledged.
 pub(crate) async fn flush_and_wait_delivered(worker: &Worker, timer: &Timer, to: &mut Stream) {
     let flushed = poll_fn(|cx| Pin::new(&mut *to).poll_flush(cx));
     if matches!(worker.clock.timeout_at(timer, worker.clock.after(STALL_TIMEOUT), flushed).await, Ok(Ok(())))
@@ -78,13 +78,13 @@ mod kernel {
     pub(crate) fn undelivered(stream: &TcpStream) -> u32 {
         let mut bytes: libc::c_int = 0;
         // SAFETY: the descriptor is open as long as the stream is borrowed, and the kernel writes one `int`.
-        #[expect(unsafe_code, reason = "no crate here has a safe form of it")]
+        #[expect(unsafe_code, reason = "no dependency has a safe wrapper for this ioctl")]
         let result = unsafe { libc::ioctl(stream.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
         if result == 0 { u32::try_from(bytes).unwrap_or(0) } else { 0 }
     }
 }
 
-/// Other systems cannot tell what was delivered, so a reset waits for nothing.
+/// Other systems do not report unacknowledged bytes, so a reset is sent without waiting.
 #[cfg(not(target_os = "linux"))]
 mod kernel {
     use tokio::net::TcpStream;

@@ -1,8 +1,8 @@
 //! Pipes that carry bulk data from one socket to another inside the kernel (splice(2)).
 //!
-//! A pipe is lent to one direction of a session while that has much to move, and returned as soon as it goes quiet. So
-//! a worker needs about as many pipes as it has busy bulk streams. If there is no pipe, the session copies instead.
-//! `tcp` decides when to use one.
+//! One direction of a session takes a pipe from the pool during a bulk transfer, and returns it as soon as it is idle.
+//! So a worker needs about as many pipes as it has busy bulk streams. If no pipe is available, the session copies
+//! through a buffer instead. `tcp` decides when to use one.
 
 use std::{
     cell::{Cell, RefCell},
@@ -11,23 +11,23 @@ use std::{
     rc::Rc,
 };
 
-/// Wanted size of a pipe in bytes: as much as an unprivileged user may ask for (`fs.pipe-max-size`). With 16 streams, a
-/// GiB costs 0.29 CPU-seconds through 1 MiB and 0.55 through 256 KiB.
+/// Requested size of a pipe in bytes: the maximum for an unprivileged user (`fs.pipe-max-size`). With 16 streams, a GiB
+/// costs 0.29 CPU-seconds through 1 MiB and 0.55 through 256 KiB.
 const PIPE_BYTES: usize = 1024 * 1024;
 /// Smallest useful size of a pipe in bytes, which is its default. A user with too much data in pipes
 /// (`fs.pipe-user-pages-soft`, 64 MiB) gets only one or two pages; copying is better than that.
 const PIPE_BYTES_MIN: usize = 64 * 1024;
-/// Largest number of pipes per worker, lent and free: 128 descriptors, and at most 64 MiB if the receivers do not read.
-/// While all are lent, the next session copies.
+/// Maximum number of pipes per worker, in use or free: 128 descriptors, and at most 64 MiB if the receivers do not
+/// read. While all are in use, further sessions copy through a buffer.
 const PIPES_MAX: usize = 64;
 
-/// The pipes of one worker.
+/// The pool of splice pipes of one worker.
 #[derive(Default)]
 pub(crate) struct PipePool {
     free: RefCell<Vec<Pipe>>,
-    /// Number of pipes that exist, lent or free.
+    /// Number of pipes that exist, in use or free.
     total: Rc<Cell<usize>>,
-    /// Whether the kernel has refused another pipe. It is not asked again before the next [`PipePool::reset_open_failure`].
+    /// Whether opening a pipe has failed. No new one is opened until the next [`PipePool::reset_open_failure`].
     open_failed: Cell<bool>,
 }
 
@@ -53,14 +53,14 @@ impl PipePool {
                 Some(Pipe { ends, buffered: 0, total: Rc::clone(&self.total) })
             }
             Err(error) => {
-                tracing::debug!(%error, "open a pipe");
+                tracing::debug!(%error, "failed to open a pipe");
                 self.open_failed.set(true);
                 None
             }
         }
     }
 
-    /// Returns a pipe. One with bytes left in it is closed, because no other session may see them.
+    /// Returns a pipe to the pool. A non-empty pipe is closed instead, so that its bytes cannot leak to another session.
     pub(crate) fn release(&self, pipe: Pipe) {
         if pipe.buffered == 0 {
             self.free.borrow_mut().push(pipe);
@@ -72,7 +72,7 @@ impl PipePool {
         (self.total.get(), self.free.borrow().len())
     }
 
-    /// Lets the kernel be asked for pipes again, as descriptors or pages may be free by now.
+    /// Allows opening pipes again after a failure, as descriptors or pages may be free by now.
     pub(crate) fn reset_open_failure(&self) {
         self.open_failed.set(false);
     }
@@ -83,15 +83,15 @@ impl Pipe {
         self.buffered
     }
 
-    /// Moves the data of the socket into the pipe, which must be empty. Neither 0 nor `WouldBlock` mean the same as for
-    /// a read; see the caller.
+    /// Moves data from the socket into the pipe, which must be empty. Unlike for a read, 0 and `WouldBlock` do not
+    /// imply EOF or an empty socket: `splice` also stops before urgent data.
     pub(crate) fn fill(&mut self, from: BorrowedFd<'_>) -> io::Result<usize> {
         self.fill_at_most(from, PIPE_BYTES)
     }
 
     /// Moves at most `max` bytes from the socket into the pipe, which must be empty.
     pub(crate) fn fill_at_most(&mut self, from: BorrowedFd<'_>, max: usize) -> io::Result<usize> {
-        debug_assert_eq!(self.buffered, 0, "a full pipe and an empty socket look the same");
+        debug_assert_eq!(self.buffered, 0, "a full pipe is indistinguishable from an empty socket");
         let n = kernel::fill(&self.ends, from, max.min(PIPE_BYTES))?;
         self.buffered = n;
         Ok(n)
@@ -129,7 +129,7 @@ mod kernel {
         let (read, write) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?;
         // The kernel refuses sizes above `fs.pipe-max-size` and the user's limits; the pipe then keeps its size.
         if fcntl_setpipe_size(&write, size).is_err() && fcntl_getpipe_size(&write)? < size_min {
-            return Err(io::Error::other("the user has too many pages in pipes"));
+            return Err(io::Error::other("the per-user limit on pipe pages is exceeded"));
         }
         Ok(Ends { read, write })
     }

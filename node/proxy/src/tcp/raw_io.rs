@@ -1,7 +1,7 @@
-//! Reads and writes that go straight to the kernel.
+//! Socket reads and writes as raw system calls, bypassing tokio and libc.
 //!
-//! The runtime would look at the readiness before each write, and the C library makes each call a point at which a thread can be
-//! cancelled, for two atomic operations.
+//! tokio would check readiness before each write, and libc makes each call a thread cancellation point, which costs two
+//! atomic operations.
 
 use std::{
     io,
@@ -13,7 +13,7 @@ use tokio::{
     net::TcpStream,
 };
 
-/// Does what `AsyncRead` does for a `TcpStream`.
+/// Equivalent to `AsyncRead::poll_read` on a `TcpStream`.
 pub(super) fn poll_read(
     from: &TcpStream,
     cx: &mut Context<'_>,
@@ -37,7 +37,7 @@ pub(super) fn poll_read(
     }
 }
 
-/// Does what `AsyncWrite` does for a `TcpStream`, but tries before it asks: there is nearly always room.
+/// Like `AsyncWrite::poll_write` on a `TcpStream`, but writes before it checks readiness: the send buffer is rarely full.
 pub(super) fn poll_write(to: &TcpStream, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
     loop {
         match send(to, bytes) {
@@ -66,8 +66,8 @@ pub(super) fn send(to: &TcpStream, bytes: &[u8]) -> io::Result<usize> {
     to.try_write(bytes)
 }
 
-/// Marks a stream as not ready after a short read or write. The kernel has no more then, so the next attempt would fail
-/// until the next event (epoll(7), edge-triggered: "the read/write I/O space is exhausted").
+/// Marks a stream as not ready after a short read or write, because the next attempt would fail until the next event
+/// (epoll(7), edge-triggered: "the read/write I/O space is exhausted").
 pub(super) fn clear_readiness(stream: &TcpStream, interest: Interest) {
     let _would_block: io::Result<()> = stream.try_io(interest, || Err(io::ErrorKind::WouldBlock.into()));
 }

@@ -1,8 +1,8 @@
 //! Joins two connections of which at least one uses TLS or HTTP/2. The data is copied through a buffer, because the kernel
 //! cannot move data that has to be encrypted or framed.
 //!
-//! The rules are those of `tcp`: a session that one side has closed halfway stays open in the other direction, and one
-//! that breaks on one side is reset on the other, after everything that was sent before.
+//! The rules are the same as in `tcp`: a session that one side has half-closed stays open in the other direction, and a
+//! failure on one side resets the other, after all data that preceded it.
 
 use std::{
     future::poll_fn,
@@ -30,11 +30,11 @@ use crate::{
     },
 };
 
-/// Number of reads of one direction before other tasks get their turn: 1 MiB of full buffers.
+/// Number of reads in one direction before it yields to other tasks: 1 MiB if the buffers are full.
 const YIELD_AFTER_READS: u32 = 32;
 
-/// Copies both ways until both have ended, through the kernel if neither connection uses TLS. `first` are bytes to send
-/// before anything is read: to the upstream, and to the client.
+/// Copies in both directions until both have ended, with splice(2) if neither connection uses TLS. `prefixes` are sent
+/// before anything is read: the first to the upstream, the second to the client.
 pub(crate) async fn copy_streams(
     worker: &Worker,
     timer: &Timer,
@@ -52,15 +52,15 @@ pub(crate) async fn copy_streams(
     }
 }
 
-/// The side of a session that is not the client: a connection, or a stream of one that requests share.
+/// The upstream side of a session: a connection, or one stream of a multiplexed connection.
 pub(crate) trait UpstreamIo: AsyncRead + AsyncWrite + Unpin {
-    /// Waits until everything that was written has arrived.
+    /// Waits until all written data has reached the peer.
     async fn wait_delivered(&mut self, worker: &Worker, timer: &Timer);
-    /// Returns the number of bytes that wait in a socket of its own for the peer's acknowledgement.
+    /// Returns the number of unacknowledged bytes in the socket's send queue; 0 for a stream without a socket of its own.
     fn undelivered(&self) -> u32 {
         0
     }
-    /// Makes the end look like a break.
+    /// Makes the close appear to the peer as a reset.
     fn reset(&self);
 }
 
@@ -78,7 +78,7 @@ impl UpstreamIo for Stream {
     }
 }
 
-/// Copies both ways until both have ended. `first`: as for [`copy_streams`].
+/// Copies in both directions through a buffer until both have ended. `prefixes`: as for [`copy_streams`].
 pub(crate) async fn relay<U: UpstreamIo>(
     worker: &Worker,
     timer: &Timer,
@@ -127,7 +127,7 @@ pub(crate) async fn relay<U: UpstreamIo>(
     match reason {
         CloseReason::ClientReset => upstream.wait_delivered(worker, timer).await,
         CloseReason::Aborted => linger::flush_and_wait_delivered(worker, timer, &mut client).await,
-        // The kernel would deliver the rest by itself, but the process must not exit before that.
+        // The kernel would deliver the rest after the close, but the process must not exit before that.
         CloseReason::Done if worker.is_stopping() => {
             client.wait_delivered(worker, timer).await;
             upstream.wait_delivered(worker, timer).await;
@@ -148,9 +148,9 @@ struct Direction<'a> {
     buffer: Option<Buffer>,
     filled: std::ops::Range<usize>,
     state: DirectionState,
-    /// Whether something was written since the last flush, so that TLS may still hold it back.
+    /// Whether something was written since the last flush, which the TLS layer may still buffer.
     is_unflushed: bool,
-    /// Whether the target accepts no more data.
+    /// Whether a write to the sink has failed.
     write_failed: bool,
     bytes_written: u64,
     received: &'a LocalCounter,
@@ -172,7 +172,7 @@ impl<'a> Direction<'a> {
         }
     }
 
-    /// Moves what can be moved. Ready once the source has ended and the target was told so.
+    /// Copies as much as possible. Ready once the source has reached EOF and that has been propagated to the sink.
     fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -191,8 +191,7 @@ impl<'a> Direction<'a> {
             }
             if self.state == DirectionState::Draining {
                 self.release_buffer(worker);
-                // If the other direction has broken, a reset follows, and nothing that looks like a regular end may
-                // precede it.
+                // If the other direction has failed, a reset follows, and no clean shutdown may precede it.
                 if !opposite_failed {
                     ready!(Pin::new(&mut *to).poll_shutdown(cx)).map_err(|_| CopyError::Sink)?;
                 }
@@ -202,7 +201,7 @@ impl<'a> Direction<'a> {
             let read = self.read(cx, worker, from);
             if read.is_pending() {
                 self.release_buffer(worker);
-                // There is nothing more to read for now, so everything that TLS has gathered is sent.
+                // There is nothing more to read for now, so flush what the TLS layer has buffered.
                 ready!(self.flush(cx, to)).map_err(|_| CopyError::Sink)?;
             }
             ready!(read).map_err(|_| CopyError::Source)?;

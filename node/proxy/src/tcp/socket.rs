@@ -1,7 +1,7 @@
-//! A plain connection that the runtime learns of only once something has to wait for it.
+//! A plain TCP connection that is registered with the tokio reactor only once an operation would block.
 //!
-//! Most clients that ask once have sent their request when they are accepted, and are done with the response. To watch such a
-//! connection would take two system calls and a wake-up, and tell nothing.
+//! Most single-request clients have already sent their request when they are accepted, and close after the response.
+//! Registering such a connection would cost two system calls and a wake-up for no benefit.
 
 use std::{
     cell::{Cell, OnceCell},
@@ -20,28 +20,28 @@ use tokio::{
 use super::raw_io;
 use crate::worker::Worker;
 
-/// How often a connection is read that the runtime does not know. Only the runtime makes a task that always finds something to
-/// read let others have their turn.
+/// Maximum number of reads before a connection is registered. Only a registered socket makes a task that always has
+/// data to read yield to other tasks.
 const UNREGISTERED_READS_MAX: u8 = 4;
 
-/// A client's connection without TLS.
+/// A client connection without TLS, registered with the reactor on demand.
 pub(crate) struct LazySocket {
     unregistered: Cell<Option<UnregisteredStream>>,
-    /// Set once the runtime knows the connection.
+    /// Set once the connection is registered with the reactor.
     registered: OnceCell<TcpStream>,
 }
 
-/// A connection that the runtime does not know yet.
+/// A connection that is not registered with the reactor yet.
 struct UnregisteredStream {
     stream: std::net::TcpStream,
     worker: Rc<Worker>,
     reads_left: u8,
-    /// The tick of the clock after which the connection is watched, if somebody waits for that.
+    /// The clock tick at the first call of `poll_registered`, if any. The connection is registered after that tick.
     first_polled_tick: Option<u64>,
 }
 
 impl LazySocket {
-    /// `stream` must not block.
+    /// Wraps an accepted connection. `stream` must be non-blocking.
     pub(crate) fn new(stream: std::net::TcpStream, worker: Rc<Worker>) -> LazySocket {
         let unregistered = UnregisteredStream {
             stream,
@@ -52,13 +52,13 @@ impl LazySocket {
         LazySocket { unregistered: Cell::new(Some(unregistered)), registered: OnceCell::new() }
     }
 
-    /// The connection as the runtime knows it, from now on.
+    /// Registers the connection with the reactor if it is not registered yet, and returns the tokio stream.
     pub(crate) fn register(&self) -> io::Result<&TcpStream> {
         if let Some(unregistered) = self.unregistered.take() {
             let stream = TcpStream::from_std(unregistered.stream)?;
             return Ok(self.registered.get_or_init(|| stream));
         }
-        // It could not be registered before.
+        // The cell is empty only if an earlier registration failed.
         self.registered.get().ok_or_else(|| ErrorKind::NotConnected.into())
     }
 
@@ -74,20 +74,20 @@ impl LazySocket {
         }
     }
 
-    /// Ready once the runtime watches the connection. While nobody reads it, that can wait for the next tick of the clock: most
-    /// responses are there sooner.
+    /// Ready once the connection is registered with the reactor. While nothing reads it, registration can wait for the
+    /// next clock tick: most responses are ready before that.
     pub(crate) fn poll_registered(&mut self, cx: &Context<'_>) -> Poll<()> {
         if let Some(unregistered) = self.unregistered.get_mut()
             && !unregistered.worker.clock.has_ticked(&mut unregistered.first_polled_tick, cx.waker())
         {
             return Poll::Pending;
         }
-        // A connection that cannot be watched says so when it is read.
+        // A failed registration is reported by the next read.
         let _registered = self.register();
         Poll::Ready(())
     }
 
-    /// Sends bytes and, if all of them fit, the end of the connection in the same packet.
+    /// Sends bytes and, if all of them fit in the send buffer, the FIN in the same packet.
     #[cfg(target_os = "linux")]
     pub(crate) fn send_with_fin(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let socket = match (self.unregistered.get_mut(), self.registered.get()) {
@@ -97,7 +97,7 @@ impl LazySocket {
         };
         let sent = socket.send_with_flags(bytes, libc::MSG_MORE | libc::MSG_NOSIGNAL)?;
         if sent == bytes.len() {
-            // This is not left to the close, which throws away what is held back if the client has sent more meanwhile.
+            // Do not leave this to the close, which discards the corked data if the client has sent more in the meantime.
             socket.shutdown(Shutdown::Write)?;
         }
         Ok(sent)
@@ -108,8 +108,8 @@ impl LazySocket {
         self.registered.get_mut().map(Pin::new).ok_or_else(|| ErrorKind::NotConnected.into())
     }
 
-    /// Tries something on a connection that the runtime does not know. `None`: it knows it, or has to, because there is
-    /// nothing to be done now.
+    /// Tries an operation on the unregistered connection. Returns `None` if the connection is already registered, or
+    /// has to be because the operation would block.
     fn try_unregistered<T>(
         &mut self,
         mut operation: impl FnMut(&mut UnregisteredStream) -> io::Result<T>,

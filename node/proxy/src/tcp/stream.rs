@@ -14,8 +14,8 @@ use tokio_rustls::TlsStream;
 
 use super::raw_io;
 
-/// A connection with or without TLS. Only the TLS one is boxed, so that a plain one stays small. Connections to a
-/// socket file have the same type; see [`crate::upstream::connect()`].
+/// A connection with or without TLS. Only the TLS variant is boxed, so that a plain one stays small. Connections to a
+/// Unix socket have the same type; see [`crate::upstream::connect()`].
 pub(crate) enum Stream {
     Plain(TcpStream),
     Tls(Box<TlsStream<TcpStream>>),
@@ -54,10 +54,9 @@ impl AsyncRead for Stream {
         match self.get_mut() {
             Stream::Plain(stream) => raw_io::poll_read(stream, cx, buffer),
             Stream::Tls(stream) => {
-                // Data that a write has accepted may still wait to be sent, while the writer has already gone on to
-                // read.
+                // The TLS layer may still buffer data from an earlier write, although the caller has moved on to reading.
                 if stream.get_ref().1.wants_write() {
-                    // The task is woken once there is room; reading goes on in the meantime.
+                    // The task is woken once the socket is writable; reading continues in the meantime.
                     let _later: Poll<()> = Pin::new(&mut *stream).poll_flush(cx)?;
                 }
                 Pin::new(stream).poll_read(cx, buffer)

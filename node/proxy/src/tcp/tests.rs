@@ -1,4 +1,4 @@
-//! Tests that join a single session by hand, so that the pipes of its worker can be inspected.
+//! Tests that drive a single session directly, so that the pipe pool of its worker can be inspected.
 
 use std::{iter, sync::Arc};
 
@@ -67,7 +67,7 @@ async fn send_bulk(worker: &Worker) -> (u64, u64) {
         },
     );
     assert_eq!(result.reason, CloseReason::Done);
-    assert!(received == sent, "{} of {} bytes, or others", received.len(), sent.len());
+    assert!(received == sent, "data differs: received {} of {} bytes", received.len(), sent.len());
     (metrics.received_client.pending() - before.0, metrics.sent_upstream.pending() - before.1)
 }
 
@@ -116,10 +116,10 @@ async fn upstream_socket_options_are_deferred_until_they_are_needed() {
         while !options().1 {
             tokio::task::yield_now().await;
         }
-        // The session must end only now, through the silence.
+        // The session must end only now, by the idle timeout.
         worker.clock.tick(start + idle + TICK);
     };
     let both = async { tokio::join!(session, script).0 };
-    let result = tokio::time::timeout(Duration::from_secs(20), both).await.expect("it hangs");
+    let result = tokio::time::timeout(Duration::from_secs(20), both).await.expect("timed out");
     assert_eq!(result.reason, CloseReason::Idle);
 }

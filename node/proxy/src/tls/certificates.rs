@@ -1,4 +1,4 @@
-//! Loads certificates with their keys from files, and finds the names that they are good for.
+//! Loads certificates and their keys from files, and extracts the host names that they are valid for.
 
 use std::{net::IpAddr, path::Path, sync::Arc};
 
@@ -24,7 +24,7 @@ use crate::{
     secret::Secret,
 };
 
-/// Loads all certificates that `config` names. `Err`: what is wrong with the first one that cannot be used.
+/// Loads all certificates in `config`. Fails with the error of the first one that cannot be used.
 pub(super) fn load(config: &TlsConfig) -> Result<Vec<Arc<Entry>>, String> {
     files::find(config)?.into_iter().map(load_one).collect()
 }
@@ -44,19 +44,19 @@ fn load_one(location: CertificateLocation) -> Result<Arc<Entry>, String> {
     Ok(Arc::new(Entry::from_certified_key(&name, info, CertifiedKey::new(order_chain(leaf, others), key))))
 }
 
-/// Parses a chain and its key, which are in one text. `name` is for messages.
+/// Parses a chain and its key from a single PEM text. `name` is used in error messages.
 pub(crate) fn parse(name: &str, pem: &Secret<Vec<u8>>) -> Result<CertifiedKey, String> {
     let pem = Pem::parse(Path::new(name), pem)?;
     let ChainAndKey { leaf, others, key, .. } = assemble(&pem, &pem, &super::provider())?;
     Ok(CertifiedKey::new(order_chain(leaf, others), key))
 }
 
-/// A certificate, the rest of its file, and its key.
+/// A leaf certificate, the other certificates of its file, and its private key.
 struct ChainAndKey {
     leaf: ParsedCertificate,
     others: Vec<ParsedCertificate>,
     key: Arc<dyn SigningKey>,
-    /// The same key, as it was written.
+    /// The private key in its original DER encoding.
     key_der: PrivateKeyDer<'static>,
 }
 
@@ -74,7 +74,7 @@ fn assemble(chain: &Pem<'_>, key: &Pem<'_>, provider: &CryptoProvider) -> Result
 fn parse_chain(chain: &Pem<'_>) -> Result<Vec<ParsedCertificate>, String> {
     let read = |(line, der)| {
         ParsedCertificate::parse(der).map_err(|error| {
-            format!("{}: line {line}: the certificate that begins here cannot be read: {error}", chain.path())
+            format!("{}: line {line}: failed to parse the certificate: {error}", chain.path())
         })
     };
     chain.certificates()?.into_iter().map(read).collect()
@@ -97,14 +97,14 @@ pub(crate) fn check_key(key: &Pem<'_>) -> Result<(), String> {
         .map_err(|reason| format!("{}: {reason}", key.path()))
 }
 
-/// A certificate with its key for somebody who keeps both elsewhere than in files.
+/// A validated certificate chain and its key, for callers that do not store them in files.
 pub(crate) struct ValidatedChain {
-    /// The certificate itself, and behind each certificate that of its issuer.
+    /// The leaf certificate first, each certificate followed by that of its issuer.
     pub(crate) chain: Vec<CertificateDer<'static>>,
     pub(crate) key: PrivateKeyDer<'static>,
 }
 
-/// Reads a certificate and its key as people save them, and checks that they belong together.
+/// Parses a user-supplied certificate chain and key, and checks that they match.
 pub(crate) fn check(chain: &Pem<'_>, key: &Pem<'_>) -> Result<ValidatedChain, String> {
     let ChainAndKey { leaf, others, key_der, .. } = assemble(chain, key, &super::provider())?;
     Ok(ValidatedChain { chain: order_chain(leaf, others), key: key_der })
@@ -113,11 +113,11 @@ pub(crate) fn check(chain: &Pem<'_>, key: &Pem<'_>) -> Result<ValidatedChain, St
 /// One certificate of a chain.
 struct ParsedCertificate {
     der: CertificateDer<'static>,
-    /// The subject's name, as it is encoded.
+    /// The DER-encoded subject name.
     subject: Vec<u8>,
-    /// The issuer's name, as it is encoded.
+    /// The DER-encoded issuer name.
     issuer: Vec<u8>,
-    /// The public key with its algorithm, as it is encoded.
+    /// The DER-encoded `SubjectPublicKeyInfo`.
     public_key: Vec<u8>,
     not_before: ASN1Time,
     not_after: ASN1Time,
@@ -139,9 +139,9 @@ impl ParsedCertificate {
     fn warn_if_not_valid_now(&self, certificate: &str) {
         let now = ASN1Time::now();
         if now > self.not_after {
-            tracing::warn!(certificate, since = %self.not_after, "a certificate has expired: clients will refuse it");
+            tracing::warn!(certificate, since = %self.not_after, "certificate has expired; clients will reject it");
         } else if now < self.not_before {
-            tracing::warn!(certificate, until = %self.not_before, "a certificate is not valid yet: clients will refuse it");
+            tracing::warn!(certificate, until = %self.not_before, "certificate is not valid yet; clients will reject it");
         }
     }
 }
@@ -178,7 +178,7 @@ fn common_name(subject: &X509Name<'_>) -> Option<String> {
     is_host.then(|| name.to_ascii_lowercase())
 }
 
-/// The position of a certificate in its file, and its private key, ready to sign and as it was written.
+/// The index of a certificate in its file, and its private key, both as a signing key and in DER.
 type KeyMatch = (usize, Arc<dyn SigningKey>, PrivateKeyDer<'static>);
 
 /// Finds the certificate that one of `keys` belongs to. `Err`: none of the keys can be used at all.
@@ -192,8 +192,8 @@ fn match_key(
         let key_der = key.clone_key();
         let Ok(key) = provider.key_provider.load_private_key(key) else { continue };
         has_supported_key = true;
-        // Some kinds of keys do not tell their public key; they are taken to fit. The comparison is made here, because
-        // that of rustls refuses certificates of version 1, which `openssl x509 -req` makes.
+        // Some key types do not expose their public key; they are assumed to match. The comparison is done here,
+        // because rustls's own check rejects X.509 v1 certificates, which `openssl x509 -req` produces.
         let public = key.public_key();
         let is_match = |certificate: &ParsedCertificate| {
             public.as_ref().is_none_or(|public| **public == *certificate.public_key)
@@ -202,13 +202,13 @@ fn match_key(
             return Ok(Some((leaf_index, key, key_der)));
         }
     }
-    const UNSUPPORTED_KEY: &str = "the private key is damaged, or of a kind that is not supported: RSA of 2048 bits and more, \
-                           ECDSA with P-256 or P-384, and Ed25519 are";
+    const UNSUPPORTED_KEY: &str = "the private key is corrupt or of an unsupported type; supported types are RSA with at \
+                           least 2048 bits, ECDSA with P-256 or P-384, and Ed25519";
     if has_supported_key { Ok(None) } else { Err(UNSUPPORTED_KEY) }
 }
 
-/// Orders a chain as TLS 1.2 wants it (RFC 5246 §7.4.2): the server's own certificate, and behind each certificate that
-/// of its issuer. Certificates that do not belong to the chain stay at its end.
+/// Orders a chain as TLS 1.2 requires (RFC 5246 §7.4.2): the leaf first, each certificate followed by that of its
+/// issuer. Certificates that do not belong to the chain go last.
 fn order_chain(leaf: ParsedCertificate, mut others: Vec<ParsedCertificate>) -> Vec<CertificateDer<'static>> {
     let mut chain = vec![leaf];
     while let Some(last) = chain.last().filter(|last| last.issuer != last.subject) {
@@ -218,25 +218,25 @@ fn order_chain(leaf: ParsedCertificate, mut others: Vec<ParsedCertificate>) -> V
     chain.into_iter().chain(others).map(|certificate| certificate.der).collect()
 }
 
-/// The authorities in a file, to verify certificates with.
+/// Returns the CA certificates in a file as a root store.
 pub(crate) fn roots(pem: &Pem<'_>) -> Result<RootCertStore, String> {
     let mut roots = RootCertStore::empty();
     for (line, certificate) in pem.certificates()? {
-        roots.add(certificate).map_err(|error| {
-            format!("{}: line {line}: the certificate that begins here cannot be used: {error}", pem.path())
-        })?;
+        roots
+            .add(certificate)
+            .map_err(|error| format!("{}: line {line}: invalid CA certificate: {error}", pem.path()))?;
     }
     Ok(roots)
 }
 
-/// The authorities that this machine believes. A few that cannot be used are left out, as everywhere.
+/// Returns the CAs of the system trust store. Those that cannot be parsed are skipped, as other TLS clients do.
 pub(crate) fn system_roots() -> Result<RootCertStore, String> {
     let found = rustls_native_certs::load_native_certs();
     let mut roots = RootCertStore::empty();
     let (added, _unusable) = roots.add_parsable_certificates(found.certs);
     if added == 0 {
         return Err(
-            "this machine believes no authority: install its package `ca-certificates`, or name a `ca`"
+            "no trusted CA certificates found on this machine: install the `ca-certificates` package, or set `ca`"
                 .to_owned(),
         );
     }

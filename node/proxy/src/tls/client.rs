@@ -1,8 +1,8 @@
-//! The client of a TLS connection, and whether the apps that it uses still admit it.
+//! The client of a TLS connection, and whether the client certificate policies of its apps still admit it.
 //!
-//! A handshake satisfies the policy of one app at one moment. The connection may outlive that policy, and on a shared port
-//! its requests may name other apps. So each request is checked against the policy of its app, and each worker regularly
-//! closes the connections that an app no longer admits.
+//! A handshake satisfies the policy of one app at one point in time. The connection may outlive that policy, and on a
+//! shared port its requests may be for other apps. So each request is checked against the policy of its app, and each
+//! worker periodically closes the connections that an app no longer admits.
 
 use std::{
     cell::{Cell, OnceCell, RefCell},
@@ -34,19 +34,20 @@ use crate::{
 
 pub(crate) struct TlsClient {
     version: TlsVersion,
-    /// The certificates that the client has presented, its own first.
+    /// The certificate chain that the client presented, leaf first.
     chain: Box<[CertificateDer<'static>]>,
-    /// Whether the handshake asked for a certificate.
+    /// Whether the server requested a client certificate in the handshake.
     certificate_requested: bool,
-    /// The policy that admitted the last request.
+    /// The id of the policy that admitted the last request.
     last_policy: Cell<u64>,
-    /// The apps that the connection has used, each with the policy that admitted it last. The first made the handshake.
+    /// The apps that the connection has used, each with the id of the policy that last admitted it. The first app
+    /// handled the handshake.
     apps: RefCell<Vec<(Arc<PortBinding>, u64)>>,
     abort_handle: RefCell<Option<AbortHandle>>,
     identity: OnceCell<Box<Identity>>,
 }
 
-/// What targets are told about a verified client certificate. All values are printable ASCII.
+/// The details of a verified client certificate that are forwarded to targets. All values are printable ASCII.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Identity {
     /// The value of `Client-Cert` (RFC 9440 §2.2).
@@ -60,7 +61,7 @@ pub(crate) struct Identity {
 }
 
 impl TlsClient {
-    /// Registers a client whose handshake with `tenant` has satisfied `policy`.
+    /// Registers a client whose handshake with the app of `binding` has satisfied `policy`.
     pub(crate) fn register(
         worker: &Worker,
         binding: &Arc<PortBinding>,
@@ -81,12 +82,12 @@ impl TlsClient {
         client
     }
 
-    /// Names the timer by which the connection can be closed.
+    /// Sets the timer through which the connection is aborted if its client is no longer admitted.
     pub(crate) fn set_abort_timer(&self, timer: &Timer) {
         self.abort_handle.replace(Some(timer.abort_handle()));
     }
 
-    /// Whether the app that `serving` belongs to admits a request on this connection.
+    /// Whether the app that `active` belongs to admits a request on this connection.
     #[inline]
     pub(crate) fn is_admitted(&self, binding: &Arc<PortBinding>, active: &ActiveConfig) -> bool {
         active.tls().is_none_or(|tls| tls.policy_id() == self.last_policy.get() || self.admit(binding, tls))
@@ -97,7 +98,7 @@ impl TlsClient {
         let policy = &tls.current().policy;
         let mut apps = self.apps.borrow_mut();
         let known = apps.iter().position(|(app, _)| Arc::ptr_eq(app, binding));
-        // On a connection of its own the client would meet the app's minimum version, and be asked for a certificate.
+        // A separate handshake with this app would enforce its minimum TLS version and request a certificate.
         let needs_own_handshake = self.version < tls.config.min_version
             || policy.requests_certificate() && !self.certificate_requested;
         match known {
@@ -113,8 +114,8 @@ impl TlsClient {
         true
     }
 
-    /// Closes the connection if an app that it has used no longer admits it. While two generations share the clients, one
-    /// of them is enough. Returns whether the connection stays.
+    /// Closes the connection if an app that it has used no longer admits it. During a traffic split, it is enough that
+    /// one of the two generations admits it. Returns whether the connection stays open.
     pub(crate) fn revalidate(&self) -> bool {
         for (binding, admitted_by) in &mut *self.apps.borrow_mut() {
             let active = binding.active.load();
@@ -157,7 +158,7 @@ impl Identity {
     }
 }
 
-/// RFC 4514 §2.1: the last component comes first.
+/// Formats the subject as a distinguished name, last component first (RFC 4514 §2.1).
 fn subject(certificate: &X509Certificate<'_>) -> String {
     let components = certificate.subject().iter().map(|component| {
         let attributes = component.iter().map(|attribute| {
@@ -214,7 +215,7 @@ fn alternative_names(certificate: &X509Certificate<'_>) -> String {
     names.collect::<Vec<_>>().join(",")
 }
 
-/// Escapes a value as in RFC 4514 §2.4, so that it cannot pass for several, or break out of a header.
+/// Escapes a value as in RFC 4514 §2.4, so that it cannot be read as several values or break out of a header.
 fn escape(value: &[u8]) -> String {
     let mut escaped = String::with_capacity(value.len());
     for (index, &byte) in value.iter().enumerate() {
@@ -223,7 +224,7 @@ fn escape(value: &[u8]) -> String {
         match byte {
             b'"' | b'+' | b',' | b';' | b'<' | b'>' | b'\\' => escaped.extend(['\\', char::from(byte)]),
             b' '..=b'~' if !is_at_edge => escaped.push(char::from(byte)),
-            _ => write!(escaped, "\\{byte:02X}").expect("a string takes any text"),
+            _ => write!(escaped, "\\{byte:02X}").expect("writing to a String cannot fail"),
         }
     }
     escaped

@@ -1,4 +1,4 @@
-//! Which clients a port admits: its client CAs, revocation lists and mode.
+//! The client certificate (mTLS) policy of a port: its client CAs, CRLs and mode.
 
 use std::{
     path::Path,
@@ -23,15 +23,16 @@ use crate::{
 
 /// The rules for client certificates on one port.
 pub(crate) struct Policy {
-    /// Differs between any two policies. A port keeps its policy for as long as its source is the same.
+    /// Unique id of the policy. A port keeps its policy for as long as the source is unchanged.
     pub(crate) id: u64,
-    /// `None`: clients are not asked for a certificate.
+    /// The verifier of client certificates; `None` if no certificate is requested.
     pub(super) verifier: Option<Arc<dyn ClientCertVerifier>>,
-    /// `None`: the port has no client CA.
+    /// The CAs, CRLs and mode that the verifier was built from; `None` if the port has no client CA.
     pub(crate) source: Option<Arc<ClientPolicy>>,
 }
 
-/// The client CAs, revocation lists and mode of a port, by content. It has no `Debug`: a file of CAs may contain a key.
+/// The contents of a port's client CA and CRL files, and its mode. Does not implement `Debug`, because a CA file may
+/// contain a private key.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ClientPolicy {
     pub mode: ClientAuth,
@@ -42,7 +43,7 @@ pub struct ClientPolicy {
 }
 
 impl Policy {
-    /// Reads the files that `config` names. Returns `before` if they have the same content.
+    /// Loads the files in `config`. Returns `previous` if their content is unchanged.
     pub(crate) fn load(config: &TlsConfig, previous: Option<&Arc<Policy>>) -> Result<Arc<Policy>, String> {
         let ca_path = config.client_ca.as_deref().map(files::ca_path);
         let crl_path = config.client_crl.as_deref().map(files::ca_path);
@@ -55,7 +56,7 @@ impl Policy {
         }
     }
 
-    /// The paths are for messages.
+    /// Builds a policy from `source`. The paths are only used in error messages.
     pub(super) fn new(
         source: Option<Arc<ClientPolicy>>,
         ca_path: &Path,
@@ -84,7 +85,7 @@ impl Policy {
         self.verify(chain).is_ok()
     }
 
-    /// Like [`Policy::admits`], with the reason for a refusal.
+    /// Like [`Policy::admits`], but returns the reason for a rejection.
     pub(crate) fn verify(&self, chain: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
         match (&self.verifier, chain.split_first()) {
             (Some(verifier), Some((leaf, intermediates))) => {
@@ -108,23 +109,23 @@ fn read(path: &Path) -> Result<Vec<u8>, String> {
         .map_err(|error| format!("{}: {error}", DisplayPath(path)))
 }
 
-/// Parses one list in DER, or any number in PEM. Of several lists of one CA the newest comes first, because the verifier
-/// uses the first.
+/// Parses one CRL in DER, or any number in PEM. Sorts them newest first, because the verifier uses the first CRL of
+/// each CA.
 fn parse_crls(path: &Path, content: &[u8]) -> Result<Vec<CertificateRevocationListDer<'static>>, String> {
     let invalid = |reason: &str| format!("{}: {reason}", DisplayPath(path));
     let mut lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(content)
         .collect::<Result<_, _>>()
-        .map_err(|_| invalid("the PEM is damaged or cut off"))?;
+        .map_err(|_| invalid("the PEM data is malformed or truncated"))?;
     if lists.is_empty() {
         lists.push(content.to_vec().into());
     }
     let dated = lists.into_iter().map(|der| {
         let (_, list) = CertificateRevocationList::from_der(&der).map_err(|_| {
-            invalid("this is no certificate revocation list: that has a line `-----BEGIN X509 CRL-----`, or is DER")
+            invalid("not a certificate revocation list: expected a `-----BEGIN X509 CRL-----` line, or DER")
         })?;
         if list.version().is_none_or(|version| version.0 < 1) || list.extensions().is_empty() || list.next_update().is_none() {
             return Err(invalid(
-                "the list must have version 2, a number and a next update (RFC 5280 §5): give `openssl ca` a `crlnumber` file",
+                "the CRL must be version 2 with a number and a next update (RFC 5280 §5): give `openssl ca` a `crlnumber` file",
             ));
         }
         let issued = list.last_update().timestamp();

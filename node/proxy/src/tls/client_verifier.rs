@@ -1,8 +1,8 @@
 //! Builds the verifier of client certificates from a bundle of CAs and their revocation lists.
 //!
-//! webpki trusts every certificate of a bundle as a root, finds a CA's list by name alone, and checks its signature only
-//! when a client connects. This module adds what RFC 5280 §6.3 asks for beyond that: a revoked CA is not trusted, and CAs
-//! with the same name have their own lists. It also refuses lists that do not belong to the bundle when they are loaded.
+//! webpki trusts every certificate of a bundle as a root, finds a CA's CRL by name alone, and checks its signature only
+//! when a client connects. This module adds what RFC 5280 §6.3 requires beyond that: a revoked CA is not trusted, and
+//! CAs with the same name have their own CRLs. It also rejects CRLs that do not belong to the bundle at load time.
 
 use std::{fmt, sync::Arc};
 
@@ -28,7 +28,7 @@ use crate::{certificate::select::Validity, config::ClientAuth};
 type Crl = CertificateRevocationListDer<'static>;
 type Verifier = Arc<dyn ClientCertVerifier>;
 
-/// Returns the verifier for clients of the CAs in `bundle`. Of several lists of one CA, the first counts.
+/// Returns the verifier for clients of the CAs in `bundle`. If a CA has several CRLs, the first is used.
 pub(super) fn build(bundle: &Pem<'_>, crls: &[Crl], mode: ClientAuth) -> Result<Verifier, String> {
     let anchors = certificates::roots(bundle)?.roots;
     let ders: Vec<_> = bundle.certificates()?.into_iter().map(|(_, der)| der).collect();
@@ -61,10 +61,11 @@ pub(super) fn build(bundle: &Pem<'_>, crls: &[Crl], mode: ClientAuth) -> Result<
     Ok(Arc::new(BundleVerifier { all, same_name_cas, self_signed }))
 }
 
-/// Returns the lists that the verifier gets, or why they do not belong to the bundle. `lists` has the newest first.
+/// Returns the CRLs to pass to the verifier, or an error if they do not belong to the bundle. The input is sorted
+/// newest first.
 ///
-/// A list whose issuer is not in the bundle may be that of an intermediate CA which clients send, or of a CA that is being
-/// added or removed. It is kept if some other list shows that the file belongs to the bundle.
+/// A CRL whose issuer is not in the bundle may be from an intermediate CA that clients send, or from a CA that is being
+/// added or removed. It is kept if another CRL in the file is signed by a CA of the bundle.
 fn usable_crls<'a>(parsed_crls: Vec<ParsedCrl<'a>>, cas: &[Ca<'_>]) -> Result<Vec<ParsedCrl<'a>>, String> {
     let mut usable: Vec<ParsedCrl<'_>> = Vec::new();
     for crl in parsed_crls {
@@ -73,26 +74,26 @@ fn usable_crls<'a>(parsed_crls: Vec<ParsedCrl<'a>>, cas: &[Ca<'_>]) -> Result<Ve
             usable.push(crl);
         } else if !usable.iter().any(|newer| newer.parsed.issuer().as_raw() == issuer.as_raw()) {
             return Err(format!(
-                "the newest CRL of `{issuer}` is not signed by the CA of that name in `client_ca`, or with an \
-                 unsupported algorithm such as SHA-1: use a new CRL of that CA"
+                "the newest CRL of `{issuer}` is not signed by the CA of that name in `client_ca`, or uses an \
+                 unsupported algorithm such as SHA-1: use a new CRL from that CA"
             ));
         }
     }
     match usable.first() {
         Some(first) if usable.iter().all(|crl| crl.signer.is_none()) => Err(format!(
-            "no CRL is signed by a CA in `client_ca`; the newest is of `{}`: add the CRL of a CA in `client_ca`, or \
-             add the issuer to `client_ca` if it is an intermediate CA",
+            "no CRL is signed by a CA in `client_ca`; the newest was issued by `{}`: add the CRL of a CA in \
+             `client_ca`, or add the issuer to `client_ca` if it is an intermediate CA",
             first.parsed.issuer()
         )),
         Some(_) | None => Ok(usable),
     }
 }
 
-/// Checks that a verifier can use these lists. It refuses delta CRLs and indirect CRLs, for example.
+/// Checks that a verifier can use these CRLs. It rejects delta CRLs and indirect CRLs, for example.
 pub(super) fn validate_crls(crls: Vec<Crl>) -> Result<(), String> {
-    webpki_verifier(Vec::new(), crls, ClientAuth::Required)
-        .map(drop)
-        .map_err(|reason| format!("{reason}: use complete lists, each signed by the CA that it is about"))
+    webpki_verifier(Vec::new(), crls, ClientAuth::Required).map(drop).map_err(|reason| {
+        format!("{reason}: use complete CRLs, each signed by the CA whose certificates it covers")
+    })
 }
 
 fn webpki_verifier(
@@ -124,7 +125,7 @@ fn webpki_verifier(
 struct ParsedCrl<'a> {
     der: &'a Crl,
     parsed: CertificateRevocationList<'a>,
-    /// The public key of the CA in the bundle that has signed the list; `None` if none has.
+    /// The public key of the CA in the bundle that signed the CRL; `None` if none did.
     signer: Option<Der<'static>>,
 }
 
@@ -137,12 +138,13 @@ impl<'a> ParsedCrl<'a> {
         Some(ParsedCrl { signer, ..crl })
     }
 
-    /// Whether the issuer of the list has the name of this CA.
+    /// Whether the issuer name of the CRL equals the subject of this CA.
     fn issuer_matches(&self, ca: &Ca<'_>) -> bool {
         Any::from_der(self.parsed.issuer().as_raw()).is_ok_and(|(_, name)| *name.data == *ca.anchor.subject)
     }
 
-    /// `key` is the content of a `SubjectPublicKeyInfo`. `None`: the key or the list is malformed.
+    /// Verifies the CRL's signature with `key`, the content of a `SubjectPublicKeyInfo`. Returns `None` if the key or
+    /// the CRL is malformed.
     fn is_signed_by(&self, key: &[u8]) -> Option<bool> {
         let (rest, key_algorithm) = Any::from_der(key).ok()?;
         let (_, key) = BitString::from_der(rest).ok()?;
@@ -167,7 +169,7 @@ impl<'a> ParsedCrl<'a> {
 struct Ca<'a> {
     anchor: TrustAnchor<'static>,
     der: &'a CertificateDer<'static>,
-    /// `None`: only webpki can parse it.
+    /// The parsed certificate; `None` if webpki can parse it but x509-parser cannot.
     certificate: Option<X509Certificate<'a>>,
 }
 
@@ -198,7 +200,7 @@ impl Ca<'_> {
     }
 }
 
-/// Removes the intermediate CAs that a list revokes, and the CAs below them.
+/// Removes the intermediate CAs that a CRL revokes, and the CAs below them.
 fn without_revoked<'a>(cas: Vec<Ca<'a>>, parsed_crls: &[ParsedCrl<'_>]) -> Vec<Ca<'a>> {
     let (mut revoked, mut trusted): (Vec<_>, Vec<_>) =
         cas.into_iter().partition(|ca| parsed_crls.iter().any(|crl| ca.is_revoked_by(crl)));
@@ -213,12 +215,12 @@ fn without_revoked<'a>(cas: Vec<Ca<'a>>, parsed_crls: &[ParsedCrl<'_>]) -> Vec<C
 
 /// A self-signed certificate of the bundle, which a client may present as its own.
 ///
-/// `openssl req -x509` marks these as CAs, and webpki refuses a CA as a client. Accepting one grants nothing new: whoever
-/// has its key can issue any client certificate with it.
+/// `openssl req -x509` marks these as CAs, and webpki rejects a CA as an end entity. Accepting one grants nothing new:
+/// the holder of its key can issue any client certificate with it.
 #[derive(Debug)]
 struct SelfSigned {
     der: CertificateDer<'static>,
-    /// In seconds since 1970.
+    /// Start of the validity period, in seconds since the Unix epoch.
     not_before: i64,
     not_after: i64,
     rejection: Option<CertificateError>,
@@ -236,7 +238,7 @@ impl SelfSigned {
     }
 }
 
-/// The refusal of any other client certificate that is marked as a CA.
+/// The error for a client certificate that is marked as a CA and is not a self-signed certificate of the bundle.
 #[derive(thiserror::Error)]
 #[error(
     "the client certificate is marked as a CA (CA:TRUE): issue one with CA:FALSE, or add it to `client_ca` if it is \
@@ -244,7 +246,7 @@ impl SelfSigned {
 )]
 struct CaAsClient;
 
-/// rustls shows the errors of verifiers in this form.
+/// Same as `Display`, because rustls formats verifier errors with `Debug`.
 impl fmt::Debug for CaAsClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
@@ -253,9 +255,10 @@ impl fmt::Debug for CaAsClient {
 
 #[derive(Debug)]
 struct BundleVerifier {
-    /// Has all CAs and lists. It refuses a client if it finds the list of the CA's namesake first.
+    /// The verifier with all CAs and CRLs. It rejects a client if it first finds the CRL of another CA with the same name.
     all: Verifier,
-    /// For CAs that share a name, as during a key rollover. Each has one CA, and lacks the lists of its namesakes.
+    /// One verifier for each CA that shares its name with another, as during a key rollover. Each lacks the CRLs of the
+    /// other CAs of that name.
     same_name_cas: Vec<Verifier>,
     self_signed: Vec<SelfSigned>,
 }

@@ -6,7 +6,7 @@ use rustls::{AlertDescription, CertificateError, Error, PeerIncompatible};
 
 use crate::metrics;
 
-/// Shortest time between two log lines of one worker for one reason, in milliseconds. Scanners fail all day.
+/// Minimum time between two log lines of one worker for one reason, in milliseconds. Scanners cause failures constantly.
 const LOG_INTERVAL_MS: u64 = 1_000;
 
 /// Why a handshake failed.
@@ -48,7 +48,7 @@ pub(crate) const REASONS: [&str; 15] = [
     "other",
 ];
 
-/// A handshake that has failed.
+/// A failed TLS handshake with a client.
 pub(crate) struct HandshakeFailure<'a> {
     pub(crate) app: &'a Arc<str>,
     pub(crate) client: SocketAddr,
@@ -57,12 +57,13 @@ pub(crate) struct HandshakeFailure<'a> {
     pub(crate) error: &'a dyn fmt::Display,
 }
 
-/// For each reason: when one worker may log it again, and how many failures it has not logged since.
+/// Rate limits one worker's handshake failure logs. For each reason, holds the next time to log and the number of
+/// suppressed lines.
 #[derive(Default)]
 pub(crate) struct FailureLog([Cell<(u64, u64)>; REASONS.len()]);
 
 impl FailureLog {
-    /// `now` is the time of the worker's clock.
+    /// Counts a failure, and logs it at info level unless it is rate limited. `now` is the time of the worker's clock.
     pub(crate) fn record(&self, now: u64, failure: &HandshakeFailure<'_>) {
         let HandshakeFailure { app, client, server_name, reason, error } = *failure;
         let (state, label) = (&self.0[reason as usize], REASONS[reason as usize]);
@@ -113,7 +114,7 @@ impl FailureReason {
         }
     }
 
-    /// The reason for an alert that was sent to a client. QUIC reports nothing else of an error.
+    /// Returns the reason for a TLS alert sent to a client. With QUIC, the alert is all that is known about the error.
     pub(crate) fn from_alert(alert: u8) -> FailureReason {
         match AlertDescription::from(alert) {
             AlertDescription::UnrecognisedName => FailureReason::UnknownServerName,

@@ -1,4 +1,4 @@
-//! Finds the files that certificates are in.
+//! Locates certificate and key files.
 
 use std::{
     path::{Path, PathBuf},
@@ -12,12 +12,12 @@ use crate::{
     worker::file_watch::{self, FileStamp},
 };
 
-/// Most certificates in one directory.
+/// Maximum number of certificates in one directory.
 const DIRECTORY_MAX: usize = 10_000;
-/// The endings of certificate files. If several files differ only in that, the first ending counts.
+/// The extensions of certificate files, in order of precedence among files with the same stem.
 const EXTENSIONS: [&str; 3] = ["pem", "crt", "cer"];
 
-/// Where one certificate is.
+/// The location of one certificate: in files, or in a store.
 #[derive(Clone, Debug)]
 pub(super) enum CertificateLocation {
     Files {
@@ -31,7 +31,7 @@ pub(super) enum CertificateLocation {
     Stored(Arc<Entry>),
 }
 
-/// The file with the private key of the first certificate, as it is.
+/// Returns the raw content of the file with the private key of the first certificate.
 pub(crate) fn first_key(config: &TlsConfig) -> Option<Vec<u8>> {
     match find(config).ok()?.into_iter().next()? {
         CertificateLocation::Files { chain, key, .. } => file_watch::read_raw(&key.unwrap_or(chain)).ok(),
@@ -39,7 +39,7 @@ pub(crate) fn first_key(config: &TlsConfig) -> Option<Vec<u8>> {
     }
 }
 
-/// Finds the certificates that the configuration names, in its order. Those that are chosen by host are not among them.
+/// Finds the certificates listed in the configuration, in order. Certificates that are selected by host are not included.
 pub(super) fn find(config: &TlsConfig) -> Result<Vec<CertificateLocation>, String> {
     let is_only = config.certificates.len() == 1;
     let mut found = Vec::new();
@@ -59,9 +59,9 @@ pub(super) fn no_certificate_error(config: &TlsConfig) -> String {
             format!("there is no certificate in {}", directory.display())
         }
         Some(CertificateSource::ByHost { hosts, .. }) if !hosts.is_empty() => {
-            format!("there is no certificate for {}: only a fleet orders or signs one", hosts[0])
+            format!("there is no certificate for {}: only a cluster can order or issue one", hosts[0])
         }
-        _ => "no certificate is named".to_owned(),
+        _ => "no certificate is configured".to_owned(),
     }
 }
 
@@ -83,8 +83,8 @@ fn find_in_source(source: &CertificateSource) -> Result<Vec<CertificateLocation>
         }
         CertificateSource::ByHost { .. } => Ok(Vec::new()),
         CertificateSource::FirstOf(sources) => {
-            // If none has it, the last one is where people look for it.
-            let mut last_error = "no certificate is named".to_owned();
+            // If no source has it, report the error of the last one, which is where users expect the certificate.
+            let mut last_error = "no certificate is configured".to_owned();
             for source in sources {
                 match find_in_source(source) {
                     Ok(found) => return Ok(found),
@@ -96,7 +96,7 @@ fn find_in_source(source: &CertificateSource) -> Result<Vec<CertificateLocation>
     }
 }
 
-/// Finds a certificate by its name in a directory. The name may have the ending of its file or not.
+/// Finds a certificate by name in a directory. The name may include the file extension.
 fn find_named(directory: &Path, name: &str) -> Result<CertificateLocation, String> {
     let in_directory = |name: &str| {
         let mut paths = EXTENSIONS.iter().map(|extension| directory.join(format!("{name}.{extension}")));
@@ -117,8 +117,8 @@ fn strip_extension(name: &str) -> Option<&str> {
     name.rsplit_once('.').filter(|(_, extension)| EXTENSIONS.contains(extension)).map(|(name, _)| name)
 }
 
-/// The file of authorities for a configured path. If somebody wrote `staff.pem` where the name `staff` was meant, the
-/// path became `staff.pem.pem`, and `staff.pem` is used.
+/// Resolves a configured CA or CRL path. If the user wrote `staff.pem` instead of the name `staff`, the path became
+/// `staff.pem.pem`, and `staff.pem` is used.
 pub(super) fn ca_path(path: &Path) -> PathBuf {
     let stripped = path.with_extension("");
     let has_double_extension =
@@ -137,7 +137,7 @@ fn list_names(directory: &Path) -> Result<Vec<String>, String> {
     for path in file_watch::list(directory).map_err(with_path)? {
         let is_chain =
             path.extension().is_some_and(|extension| EXTENSIONS.iter().any(|known| extension == *known));
-        // Other certificates may lie there too, such as those of authorities: they have no key.
+        // The directory may also hold certificates without a key, such as those of CAs.
         let has_key = || {
             file_watch::is_file(&path.with_extension("key"))
                 || Pem::read(&path).is_ok_and(|pem| pem.has_key())
@@ -154,7 +154,7 @@ fn list_names(directory: &Path) -> Result<Vec<String>, String> {
     Ok(names)
 }
 
-/// The files and directories where a change shows that a source has something else.
+/// Adds the files and directories to watch for changes of a certificate source.
 fn watched_paths(source: &CertificateSource, paths: &mut Vec<PathBuf>) {
     match source {
         CertificateSource::Files { chain, key } => paths.extend([chain.clone(), key.clone()]),
@@ -166,12 +166,12 @@ fn watched_paths(source: &CertificateSource, paths: &mut Vec<PathBuf>) {
     }
 }
 
-/// The state of every file and directory that the configuration depends on, to find out when one changes.
+/// Returns the state of every file and directory that the configuration depends on, for change detection.
 pub(super) fn file_stamps(config: &TlsConfig) -> Vec<FileStamp> {
     let mut paths: Vec<PathBuf> = config.client_ca.as_deref().map(ca_path).into_iter().collect();
     paths.extend(config.client_crl.as_deref().map(ca_path));
     config.certificates.iter().for_each(|source| watched_paths(source, &mut paths));
-    // If a certificate cannot be found now, its directory still shows when it appears.
+    // If a certificate is missing now, its creation is still detected as a change of its directory.
     let mut stored = Vec::new();
     for found in find(config).unwrap_or_default() {
         match found {

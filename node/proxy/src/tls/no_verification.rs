@@ -1,4 +1,4 @@
-//! Accepts any server certificate, for pools that ask for that.
+//! A verifier that accepts any server certificate, for pools that disable verification.
 //!
 //! The handshake's signature is not verified either. It would prove nothing, because an attacker may present a key of
 //! their own, and verifying it rejects version 1 certificates and short RSA keys, which old appliances have.

@@ -1,8 +1,8 @@
-//! Certificates and keys as people save them: PEM (RFC 7468) with or without line ends, indented, with text around it,
-//! or several files joined; and plain DER.
+//! A lenient parser for certificate and key files: PEM (RFC 7468) with or without line breaks, indented, with
+//! surrounding text, or concatenated from several files; and plain DER.
 //!
-//! Everything in a file counts. A damaged or incomplete part is an error that names its line, and is never skipped.
-//! Messages repeat nothing of the content, since there may be a key in it.
+//! The whole file is parsed. A malformed or truncated block is an error that names its line, and is never skipped.
+//! Error messages never quote the content, since it may contain a key.
 
 use std::{fmt, path::Path};
 
@@ -23,8 +23,7 @@ const END: &[u8] = b"-----END ";
 /// The dashes at either end of a BEGIN or END line.
 const DASHES: &[u8] = b"-----";
 
-/// Accepts base64 without padding, as some programs write it. The length inside the DER shows whether something is
-/// missing.
+/// Accepts base64 without padding, as some programs write it. Truncation is detected by the DER length instead.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &alphabet::STANDARD,
     GeneralPurposeConfig::new()
@@ -32,7 +31,7 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
         .with_decode_allow_trailing_bits(true),
 );
 
-/// The contents of one file, in their order.
+/// The parsed objects of one PEM or DER file, in order.
 pub(crate) struct Pem<'a> {
     path: &'a Path,
     items: Vec<Item>,
@@ -42,7 +41,7 @@ pub(crate) struct Pem<'a> {
 #[derive(Debug, PartialEq, Eq)]
 struct Item {
     kind: Kind,
-    /// The line where it begins, counted from 1.
+    /// The line on which the object begins, counted from 1.
     line: usize,
     /// The DER content. Empty for kinds that are not used.
     der: Secret<Vec<u8>>,
@@ -61,11 +60,11 @@ enum Kind {
     Bundle,
     Csr,
     PublicKey,
-    /// Something else that is not needed here, such as parameters of keys or a list of revoked certificates.
+    /// Any other object, which is not needed here, such as key parameters or a CRL.
     Other,
 }
 
-/// Why a file cannot be read, and at which line.
+/// Why a file cannot be parsed, and at which line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct ParseError {
     line: usize,
@@ -83,7 +82,7 @@ impl Pem<'_> {
         Pem::parse(path, &file_watch::read(path)?)
     }
 
-    /// Reads the content of a file. `path`: its name, for messages.
+    /// Parses the content of a file. `path` is only used in error messages.
     pub(crate) fn parse<'a>(path: &'a Path, content: &Secret<Vec<u8>>) -> Result<Pem<'a>, String> {
         match parse_items(content.reveal()) {
             Ok(items) => Ok(Pem { path, items }),
@@ -91,7 +90,7 @@ impl Pem<'_> {
         }
     }
 
-    /// All certificates with the lines where they begin. There is at least one, or an error.
+    /// Returns all certificates, each with the line on which it begins. Fails if there is none.
     pub(crate) fn certificates(&self) -> Result<Vec<(usize, CertificateDer<'static>)>, String> {
         let certificates = self.items.iter().filter(|item| item.kind == Kind::Certificate);
         let found: Vec<_> = certificates.map(|item| (item.line, item.der.reveal().clone().into())).collect();
@@ -101,51 +100,50 @@ impl Pem<'_> {
         let path = DisplayPath(self.path);
         Err(if self.has(Kind::Bundle) {
             format!(
-                "{path}: the certificates are in a bundle (PKCS #7 or #12): take them out with `openssl pkcs7 \
+                "{path}: the certificates are in a PKCS #7 or #12 bundle: extract them with `openssl pkcs7 \
                  -print_certs -in {path} -out FILE`, or `openssl pkcs12 -nodes -in {path} -out FILE`"
             )
         } else if self.has(Kind::Csr) {
-            format!("{path}: this is the request for a certificate, not the certificate that came of it")
+            format!("{path}: found a certificate signing request (CSR) instead of a certificate")
         } else if self.has(Kind::Key) || self.has(Kind::EncryptedKey) {
-            format!("{path}: a private key is in there, and no certificate: are the two files exchanged?")
+            format!("{path}: found a private key but no certificate: are the two files swapped?")
         } else {
-            format!("{path}: no certificate in there")
+            format!("{path}: no certificate found")
         })
     }
 
-    /// All private keys that can be used without a passphrase. There is at least one, or an error.
+    /// Returns all unencrypted private keys. Fails if there is none.
     pub(crate) fn keys(&self) -> Result<Vec<PrivateKeyDer<'static>>, String> {
         let path = DisplayPath(self.path);
         let keys = self.items.iter().filter(|item| item.kind == Kind::Key);
         let keys = keys.map(|item| PrivateKeyDer::try_from(item.der.reveal().clone()));
-        // The library's error would say nothing more.
-        let found: Vec<_> = keys
-            .collect::<Result<_, _>>()
-            .map_err(|_| format!("{path}: a key of a kind that is not known"))?;
+        // The library's error adds no information.
+        let found: Vec<_> =
+            keys.collect::<Result<_, _>>().map_err(|_| format!("{path}: unknown private key format"))?;
         if !found.is_empty() {
             return Ok(found);
         }
         Err(if self.has(Kind::EncryptedKey) {
             format!(
-                "{path}: the private key is encrypted, and nobody is there to type its passphrase: write it without \
-                 one with `openssl pkey -in {path} -out FILE`"
+                "{path}: the private key is encrypted, which is not supported: remove the passphrase with \
+                 `openssl pkey -in {path} -out FILE`"
             )
         } else if self.has(Kind::SshKey) {
             format!(
-                "{path}: the private key is in the format of OpenSSH: `ssh-keygen -p -N '' -m PKCS8 -f {path}` \
-                 writes it anew"
+                "{path}: the private key is in OpenSSH format: convert it with \
+                 `ssh-keygen -p -N '' -m PKCS8 -f {path}`"
             )
         } else if self.has(Kind::Bundle) {
             format!(
-                "{path}: the private key is in a bundle (PKCS #12): take it out with `openssl pkcs12 -nodes -in \
+                "{path}: the private key is in a PKCS #12 bundle: extract it with `openssl pkcs12 -nodes -in \
                  {path} -out FILE`"
             )
         } else if self.has(Kind::PublicKey) {
-            format!("{path}: a public key is in there, and no private key")
+            format!("{path}: found a public key but no private key")
         } else if self.has(Kind::Certificate) {
-            format!("{path}: a certificate is in there, and no private key")
+            format!("{path}: found a certificate but no private key")
         } else {
-            format!("{path}: no private key in there")
+            format!("{path}: no private key found")
         })
     }
 
@@ -163,7 +161,7 @@ impl Pem<'_> {
     }
 }
 
-/// Reads the objects of a file. Pure, like everything below.
+/// Parses the objects of a file. This and the functions below it are pure.
 fn parse_items(text: &[u8]) -> Result<Vec<Item>, ParseError> {
     if let Some(kind) = raw_der_kind(text) {
         return Ok(vec![Item { kind, line: 1, der: Secret::new(text.to_vec()) }]);
@@ -174,15 +172,15 @@ fn parse_items(text: &[u8]) -> Result<Vec<Item>, ParseError> {
         check_between(text, position..begin)?;
         let (label, body) = label(text, begin + BEGIN.len());
         let Some(body) = body else {
-            return Err(error(begin, "this BEGIN line is damaged: it has five dashes at either end"));
+            return Err(error(begin, "malformed BEGIN line: expected five dashes at each end"));
         };
         let end = find(&text[body..], DASHES).map(|end| body + end);
         let Some(end) = end.filter(|end| text[*end..].starts_with(END)) else {
-            return Err(error(begin, "what begins here has no END line: the file is cut off or damaged"));
+            return Err(error(begin, "PEM block has no END line: the file is truncated or corrupt"));
         };
         let (end_label, after) = self::label(text, end + END.len());
         if end_label != label {
-            return Err(error(begin, "the END line of what begins here is of something else, or cut off"));
+            return Err(error(begin, "the END line of this PEM block has a different label or is truncated"));
         }
         let item = parse_item(kind_of(label), line_of(text, begin), &text[body..end]);
         found.push(item.map_err(|(offset, cause)| error(body + offset, cause))?);
@@ -193,12 +191,12 @@ fn parse_items(text: &[u8]) -> Result<Vec<Item>, ParseError> {
         (false, _) => Ok(found),
         (true, true) => Err(error(0, "the file is empty")),
         (true, false) => {
-            Err(error(0, "this is no PEM: that has a line `-----BEGIN CERTIFICATE-----`, or one of a key"))
+            Err(error(0, "not a PEM file: expected a `-----BEGIN CERTIFICATE-----` line or a private key"))
         }
     }
 }
 
-/// Checks the text between two objects. It may be anything, except a damaged BEGIN or END line.
+/// Checks the text between two objects, which may be anything except a malformed or unmatched BEGIN or END line.
 fn check_between(text: &[u8], range: std::ops::Range<usize>) -> Result<(), ParseError> {
     let between = &text[range.clone()];
     // Word processors turn short dashes into long ones: U+2010 to U+2015, and U+2212.
@@ -211,16 +209,16 @@ fn check_between(text: &[u8], range: std::ops::Range<usize>) -> Result<(), Parse
         };
         let Some(position) = find_iter(between, keyword).find(is_boundary) else { continue };
         let cause = if between[..position].ends_with(DASHES) {
-            "an END line without its BEGIN line: what is before it is incomplete"
+            "END line without a BEGIN line: the PEM block is incomplete"
         } else {
-            "this line is damaged: it has five plain dashes at either end"
+            "malformed BEGIN or END line: expected five ASCII dashes at each end"
         };
         return Err(ParseError { line: line_of(text, range.start + position), cause });
     }
     Ok(())
 }
 
-/// The words at position `at`, and the position behind the dashes that follow them, if they do.
+/// Returns the PEM label at `position`, and the offset after its closing dashes if they are present.
 fn label(text: &[u8], position: usize) -> (&[u8], Option<usize>) {
     let is_label_byte =
         |byte: &u8| byte.is_ascii_uppercase() || byte.is_ascii_digit() || matches!(byte, b' ' | b'#');
@@ -242,7 +240,7 @@ fn kind_of(label: &[u8]) -> Kind {
     }
 }
 
-/// Reads the text between a BEGIN and an END line. The number in an error is its position in `body`.
+/// Parses the text between a BEGIN and an END line. An error holds its offset in `body`.
 fn parse_item(label: Kind, line: usize, body: &[u8]) -> Result<Item, (usize, &'static str)> {
     // RFC 1421 §4.6.1.1: a key encrypted by `openssl rsa -des3 -traditional` looks like this.
     let is_encrypted = label == Kind::Key && find(body, b"ENCRYPTED").is_some();
@@ -256,29 +254,29 @@ fn parse_item(label: Kind, line: usize, body: &[u8]) -> Result<Item, (usize, &'s
         match byte {
             byte if byte.is_ascii_whitespace() => {}
             b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'+' | b'/' | b'=' => text.push(*byte),
-            // A line end written as `\n` or `\r`, as in JSON and environment variables.
+            // A line break escaped as `\n` or `\r`, as in JSON and environment variables.
             b'\\' if matches!(body.get(position + 1), Some(b'n' | b'r')) => {
                 let _escaped = bytes.next();
             }
-            _ => return Err((position, "there is something in it that is not base64")),
+            _ => return Err((position, "invalid base64 character in PEM block")),
         }
     }
-    const INCOMPLETE: &str = "some of what begins here is missing";
+    const INCOMPLETE: &str = "PEM block is incomplete";
     let mut der = BASE64.decode(&text).map_err(|_| (0, INCOMPLETE))?;
     match der_length(&der) {
         Some(length) if length <= der.len() => der.truncate(length),
         _ => return Err((0, INCOMPLETE)),
     }
-    // Some objects have the wrong label, but their content is beyond doubt.
+    // Some objects have the wrong label, so the kind detected from the content takes precedence.
     Ok(Item { kind: detect_kind(&der).unwrap_or(label), line, der: Secret::new(der) })
 }
 
-/// The kind of the object in a file that is nothing but DER; `None` for other files.
+/// Returns the kind of the object if the whole file is a single DER object; `None` otherwise.
 fn raw_der_kind(bytes: &[u8]) -> Option<Kind> {
     (der_length(bytes) == Some(bytes.len())).then(|| detect_kind(bytes).unwrap_or(Kind::Other))
 }
 
-/// The length of the sequence at the beginning of `der`, its head included (X.690 §8.1.3).
+/// Returns the length of the SEQUENCE at the start of `der`, including its tag and length bytes (X.690 §8.1.3).
 fn der_length(der: &[u8]) -> Option<usize> {
     let (&[0x30, first], rest) = der.split_first_chunk::<2>()? else { return None };
     let count = usize::from(first & 0x7f);
@@ -289,8 +287,8 @@ fn der_length(der: &[u8]) -> Option<usize> {
     Some(2 + count + length.iter().fold(0, |sum, byte| sum << 8 | usize::from(*byte)))
 }
 
-/// The kind of an object, by the first element of its sequence. That is a version, or another sequence which begins
-/// with a version (RFC 5280 §4.1) or with the name of an algorithm (RFC 5958 §3).
+/// Detects the kind of a DER object from the first element of its SEQUENCE. That is a version, or another SEQUENCE
+/// which begins with a version (RFC 5280 §4.1) or with an algorithm OID (RFC 5958 §3).
 fn detect_kind(der: &[u8]) -> Option<Kind> {
     let header_len = |der: &[u8]| -> Option<usize> {
         let long = usize::from(der.get(1)? & 0x7f);
@@ -314,7 +312,7 @@ fn detect_kind(der: &[u8]) -> Option<Kind> {
     }
 }
 
-/// The line of a position, counted from 1. A line ends with CR, LF or both.
+/// Returns the line number of a byte offset, counted from 1. A line ends with CR, LF or both.
 fn line_of(text: &[u8], position: usize) -> usize {
     let before = &text[..position];
     let ends = before.iter().enumerate().filter(|(position, byte)| match byte {

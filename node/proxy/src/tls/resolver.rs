@@ -1,4 +1,4 @@
-//! Finds the certificate for a client's hello, by the rule in [`crate::certificate::select`].
+//! Selects the certificate for a ClientHello, by the rule in [`crate::certificate::select`].
 
 use std::{
     collections::{HashMap, HashSet},
@@ -21,20 +21,20 @@ use crate::{
     metrics,
 };
 
-/// How many certificates of a store are considered for a client that names no known host.
+/// Maximum number of certificates of a store to consider for a client whose SNI is missing or unknown.
 const DEFAULTS_MAX: usize = 16;
 
 /// The certificates of one port. A host may have several, for clients that support only some kinds of keys.
 #[derive(Debug)]
 pub(super) struct Resolver {
-    /// The certificates that the configuration names, in its order.
+    /// The certificates listed in the configuration, in order.
     listed: Vec<Arc<Entry>>,
-    /// The same by host or wildcard.
+    /// The listed certificates, indexed by host name or wildcard.
     by_host: HashMap<String, Vec<Arc<Entry>>>,
     stores: Vec<StoreHosts>,
 }
 
-/// The hosts that a port takes from a store.
+/// The hosts for which a port takes certificates from a store.
 #[derive(Debug)]
 struct StoreHosts {
     store: Store,
@@ -44,7 +44,7 @@ struct StoreHosts {
 }
 
 impl Resolver {
-    /// Loads the certificates that `config` names. Fails if there is none at all, of any kind, for the hosts of the port.
+    /// Loads the certificates in `config`. Fails if there is none at all, of any kind, for the hosts of the port.
     pub(super) fn load(config: &TlsConfig) -> Result<Resolver, String> {
         let listed = certificates::load(config)?;
         for entry in &listed {
@@ -70,7 +70,8 @@ impl Resolver {
             | CertificateSource::Stored { .. } => None,
         });
         let resolver = Resolver { listed, by_host, stores: stores.collect() };
-        // Version 0.2 served hosts with certificates of any kind. Such an app must start, and its hosts wait for their own.
+        // Version 0.2 served hosts with certificates of any kind. Such an app must still start; its hosts then wait for
+        // a certificate of the requested kind.
         let has_any_kind = |source_hosts: &StoreHosts| {
             source_hosts
                 .ordered
@@ -81,12 +82,12 @@ impl Resolver {
         if can_start { Ok(resolver) } else { Err(files::no_certificate_error(config)) }
     }
 
-    /// Returns the certificates for a server name, the best first. rustls hands the name over in lower case.
+    /// Returns the certificates for a server name, the best first. rustls passes the name in lower case.
     pub(super) fn find(&self, name: Option<&str>) -> Vec<Arc<Entry>> {
         let now = certificate::now();
         let name = name.map(|name| name.strip_suffix('.').unwrap_or(name));
         let found = name.map(|name| self.covering(name, now)).unwrap_or_default();
-        // A host that waits for its certificate must not get that of another customer.
+        // A host whose certificate is still pending must not get that of another customer.
         let is_pending = |name| {
             let mut managed = self.stores.iter().filter(|source_hosts| source_hosts.request != Request::Any);
             managed.any(|source_hosts| {
@@ -100,13 +101,13 @@ impl Resolver {
         }
     }
 
-    /// Whether a certificate has this host or IP address.
+    /// Whether any certificate covers this host or IP address.
     pub(super) fn covers(&self, host: &str) -> bool {
         !self.covering(host, certificate::now()).is_empty()
     }
 
-    /// Returns the certificates that clients get now; one may be listed several times. `scanned` collects the stores whose
-    /// certificates are all in use, so that each is read once.
+    /// Returns the certificates currently served to clients, possibly with duplicates. `scanned` collects the stores
+    /// whose certificates are all in use, so that each is read only once.
     pub(super) fn served(&self, scanned: &mut Vec<Store>) -> Vec<Arc<Entry>> {
         let now = certificate::now();
         let mut hosts: Vec<String> = self.by_host.keys().cloned().collect();
@@ -140,7 +141,8 @@ impl Resolver {
         ranked
     }
 
-    /// The certificates for a client that names no known host: those of the first host that has any, or else the first ones.
+    /// Returns the default certificates, for a missing or unknown SNI: those of the first host that has any, or else
+    /// the first stored and listed ones.
     fn defaults(&self, now: i64) -> Vec<Arc<Entry>> {
         let mut hosts = self.stores.iter().flat_map(|source_hosts| source_hosts.ordered.iter());
         if let Some(ranked) =
@@ -162,16 +164,17 @@ impl Resolver {
         let found = self.find(name);
         let mut keys = found.iter().filter_map(|entry| entry.key());
         let first = keys.clone().next();
-        // In TLS 1.2 the schemes that rustls reports already fit the client's ciphers, too.
+        // In TLS 1.2, the signature schemes that rustls reports are already filtered by the client's cipher suites.
         let usable = keys.find(|key| key.key.choose_scheme(hello.signature_schemes()).is_some());
-        // If none fits, the handshake fails with the right alert.
+        // If none is usable, return the first, so that the handshake fails with the right alert.
         usable.or(first).cloned()
     }
 }
 
 impl StoreHosts {
-    /// A managed certificate is chosen for the host as the app has written it. So an app with a wildcard serves that,
-    /// whatever certificates other apps get for hosts below it.
+    /// Selects the stored certificates for `name`. A managed certificate is looked up by the host as the app configured
+    /// it, so an app with a wildcard host serves the wildcard certificate even if other apps have certificates for its
+    /// subdomains.
     fn select(&self, name: &str, now: i64) -> Ranked {
         if self.request == Request::Any || self.set.contains(name) {
             return self.store.select(name, self.request, now);
@@ -187,7 +190,7 @@ impl ResolvesServerCert for Resolver {
     }
 }
 
-/// Resolves for a client that has connected to an IP address, and therefore sends no server name (RFC 6066 §3).
+/// Selects the certificate for a client that has connected to an IP address, and therefore sends no SNI (RFC 6066 §3).
 #[derive(Debug)]
 pub(super) struct AddressResolver {
     pub(super) resolver: Arc<Resolver>,

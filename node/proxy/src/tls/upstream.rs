@@ -1,5 +1,5 @@
-//! TLS with endpoints: which authorities are believed, and which certificate is shown. The files are read again when
-//! they change; open connections keep what they agreed on.
+//! Upstream TLS: which CAs are trusted, and which client certificate is presented. The files are reloaded when they
+//! change; open connections are not affected.
 
 use std::{
     io,
@@ -23,19 +23,19 @@ use crate::{
     worker::file_watch::{ChangeDetector, FileStamp},
 };
 
-/// How connections to the endpoints of a pool begin: with or without TLS, and in which version of HTTP.
+/// How to connect to the endpoints of a pool: with or without TLS, and with which HTTP version.
 pub(crate) struct UpstreamTransport {
     /// The settings that this was made from. Two transports with the same settings are equal.
     tls_config: Option<UpstreamTls>,
-    /// Whether any certificate is believed.
+    /// Whether any server certificate is accepted without verification.
     skip_verification: bool,
-    /// The version of HTTP that the pool asks for.
+    /// The HTTP version configured for the pool.
     pub(crate) protocol: UpstreamProtocol,
     /// The current TLS settings; `None`: no TLS.
     tls: Option<ArcSwap<ClientConfig>>,
-    /// The protocols that are offered in the TLS handshake.
+    /// The ALPN protocols offered in the TLS handshake.
     alpn: Vec<Vec<u8>>,
-    /// The state of the files that were read.
+    /// The state of the files at the last load, for change detection.
     file_stamps: ChangeDetector,
     /// The name that an endpoint's certificate must have; `None`: the host of the target.
     server_name: Option<ServerName<'static>>,
@@ -86,7 +86,7 @@ impl UpstreamTransport {
         })))
     }
 
-    /// Reads the files again if they have changed. If they are not in order, the old settings stay.
+    /// Reloads the files if they have changed. If they are invalid, the old settings stay in use.
     pub(crate) fn refresh(&self) {
         let (Some(config), Some(tls)) = (&self.tls_config, &self.tls) else { return };
         if !self.file_stamps.detect_change(file_stamps(config)) {
@@ -97,11 +97,14 @@ impl UpstreamTransport {
                 tls.store(fresh);
                 self.failure_logged.store(false, Relaxed);
                 metrics::certificates_reloaded("ok");
-                tracing::info!("authorities of endpoints read again");
+                tracing::info!("upstream TLS certificates reloaded");
             }
             Err(error) => {
                 metrics::certificates_reloaded("failed");
-                tracing::error!(error, "authorities of endpoints not read again: the ones before stay");
+                tracing::error!(
+                    error,
+                    "failed to reload upstream TLS certificates; keeping the previous ones"
+                );
             }
         }
     }
@@ -115,7 +118,9 @@ impl UpstreamTransport {
         let name = match &self.server_name {
             Some(name) => name.clone(),
             None if address::is_unix_socket(target) => {
-                return Err(format!("`{target}` has no name to expect in a certificate: set `server_name`"));
+                return Err(format!(
+                    "`{target}` has no host name for certificate verification: set `server_name`"
+                ));
             }
             None => {
                 let host = target.rsplit_once(':').map_or(target, |(host, _)| host);
@@ -130,7 +135,7 @@ impl UpstreamTransport {
     pub(crate) fn log_handshake_failure(&self, target: &str, error: &io::Error) {
         if error.kind() == io::ErrorKind::InvalidData && !self.failure_logged.swap(true, Relaxed) {
             let error = error::describe(error);
-            tracing::warn!(endpoint = target, error, "TLS with an endpoint comes to nothing");
+            tracing::warn!(endpoint = target, error, "TLS handshake with the upstream failed");
         }
     }
 
@@ -140,7 +145,7 @@ impl UpstreamTransport {
 }
 
 fn server_name(name: &str) -> Result<ServerName<'static>, String> {
-    ServerName::try_from(name.to_owned()).map_err(|_| format!("`{name}` is not the name of a server"))
+    ServerName::try_from(name.to_owned()).map_err(|_| format!("`{name}` is not a valid server name"))
 }
 
 fn file_stamps(tls: &UpstreamTls) -> Vec<FileStamp> {
@@ -152,9 +157,9 @@ fn file_stamps(tls: &UpstreamTls) -> Vec<FileStamp> {
     })
 }
 
-/// The file by which a change of the trusted authorities shows.
+/// Returns the file to watch for changes of the trusted CAs. An empty `ca` stands for the system trust store.
 pub(crate) fn watched_ca_path(ca: &Path) -> PathBuf {
-    // Where Debian and those after it keep what the machine trusts; elsewhere it counts as it was.
+    // The system trust store of Debian and its derivatives; on other systems, changes are not detected.
     if ca.as_os_str().is_empty() { "/etc/ssl/certs/ca-certificates.crt".into() } else { ca.to_owned() }
 }
 
@@ -167,8 +172,7 @@ fn alpn(protocol: UpstreamProtocol, is_http: bool) -> Vec<Vec<u8>> {
     }
 }
 
-/// The TLS settings for a server whose certificate comes from one of the authorities in a PEM file. An empty path: from one
-/// that the machine trusts.
+/// Returns a TLS client config that trusts the CAs in a PEM file, or the system trust store if the path is empty.
 pub(crate) fn client_config_for(ca: &Path) -> Result<Arc<ClientConfig>, String> {
     let tls = UpstreamTls { server_name: None, ca: ca.to_owned(), identity: None };
     client_config(&tls, false, &alpn(UpstreamProtocol::Http1, true))
@@ -198,7 +202,7 @@ fn client_config(
     Ok(Arc::new(config))
 }
 
-/// A client certificate, presented to every server that asks for one.
+/// A client certificate, presented to every server that requests one.
 #[derive(Debug)]
 struct Identity(Resolver);
 

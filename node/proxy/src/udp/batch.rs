@@ -1,9 +1,9 @@
-//! Moves many datagrams with one system call: up to [`BATCH`] of different senders (recvmmsg(2), sendmmsg(2)), and up to
-//! 64 KiB of one sender as if they were one (udp(7), `UDP_GRO` and `UDP_SEGMENT`).
+//! Moves many datagrams with one system call: up to [`BATCH`] from different senders (recvmmsg(2), sendmmsg(2)), and up
+//! to 64 KiB from one sender coalesced into one buffer (udp(7), `UDP_GRO` and `UDP_SEGMENT`).
 //!
 //! There is one [`Batch`] for all UDP ports of a worker. It holds datagrams only while a task handles them.
 
-#![expect(unsafe_code, reason = "no safe binding sends each datagram of a batch from an address of its own")]
+#![expect(unsafe_code, reason = "no safe binding supports a source address per datagram of a batch")]
 #![allow(
     clippy::cast_possible_truncation,
     clippy::unnecessary_cast,
@@ -21,24 +21,24 @@ use socket2::SockAddr;
 
 /// Largest number of datagrams that one system call moves.
 pub(crate) const BATCH: usize = 32;
-/// Room for the largest datagram, or for several that came together.
+/// Buffer size of one slot: enough for the largest datagram, or for several coalesced by GRO.
 const SLOT_BYTES: usize = 1 << 16;
-/// Room for the control messages of a datagram: an address of either family, and the length of segments.
+/// Buffer size for the control messages of a datagram: an address of either family, and the segment size.
 const CONTROL_BYTES: usize = 128;
 
 /// The local address that a datagram was sent to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct LocalAddr {
     ip: IpAddr,
-    /// The interface, for addresses that mean nothing without it; 0 = any.
+    /// The interface index, for link-local addresses; 0 = any.
     interface: u32,
 }
 
-/// A datagram that was received, or several of the same length that one sender has sent.
+/// The metadata of a received datagram, or of several of equal length from one sender that GRO has coalesced.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RecvMeta {
     pub(crate) from: SocketAddr,
-    /// `None`: the socket is bound to one address.
+    /// The destination address; `None` if the socket is bound to a specific address.
     pub(crate) to: Option<LocalAddr>,
     pub(crate) length: usize,
     /// Length of each datagram; the last one may be shorter.
@@ -46,20 +46,20 @@ pub(crate) struct RecvMeta {
 }
 
 impl RecvMeta {
-    /// Returns how many datagrams these are. An empty one counts, too.
+    /// Returns the number of coalesced datagrams. An empty datagram counts as one.
     pub(crate) fn datagrams(&self) -> u64 {
         self.length.div_ceil(self.segment.max(1)).max(1) as u64
     }
 }
 
-/// A datagram to send: one that lies in the batch, with its new address.
+/// A datagram to send: its slot in the batch, and its new addresses.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reply {
     pub(crate) slot: usize,
     pub(crate) length: usize,
     pub(crate) segment: usize,
     pub(crate) to: SocketAddr,
-    /// Address to send from; `None` = that of the socket.
+    /// Source address to send from; `None` = the address of the socket.
     pub(crate) from: Option<LocalAddr>,
 }
 
@@ -68,12 +68,12 @@ pub(crate) struct Reply {
 struct ControlBuffer([u8; CONTROL_BYTES]);
 
 pub(crate) struct Batch {
-    /// One part of [`SLOT_BYTES`] for each datagram. The kernel gives memory only to the parts that are used.
+    /// One slot of [`SLOT_BYTES`] for each datagram. The kernel only allocates pages for the slots that are used.
     bytes: Box<[u8]>,
     names: Box<[libc::sockaddr_storage]>,
     controls: Box<[ControlBuffer]>,
     vectors: Box<[libc::iovec]>,
-    /// These point into the fields above, and are written anew for each call.
+    /// The message headers. They point into the other buffers of the batch, and are rewritten for each system call.
     headers: Box<[libc::mmsghdr]>,
     received: [Option<RecvMeta>; BATCH],
 }
@@ -81,7 +81,7 @@ pub(crate) struct Batch {
 impl Default for Batch {
     fn default() -> Batch {
         let vector = libc::iovec { iov_base: ptr::null_mut(), iov_len: 0 };
-        // SAFETY: both are plain numbers and pointers, for which zero is a value.
+        // SAFETY: both consist of integers and raw pointers, for which all zeroes is a valid value.
         let (name, header): (libc::sockaddr_storage, libc::mmsghdr) =
             unsafe { (mem::zeroed(), mem::zeroed()) };
         Batch {
@@ -101,13 +101,14 @@ impl Batch {
         self.received[slot]
     }
 
-    /// Returns the first `length` bytes of the datagram in a slot. What older datagrams left behind it is out of bounds.
+    /// Returns the first `length` bytes of the datagram in a slot. Panics rather than expose stale bytes of older
+    /// datagrams.
     pub(crate) fn bytes(&self, slot: usize, length: usize) -> &[u8] {
         let received = self.received[slot].map_or(0, |received| received.length);
         &self.bytes[slot * SLOT_BYTES..][..received][..length]
     }
 
-    /// Forgets all datagrams, before another port uses the batch.
+    /// Discards all datagrams, before another port uses the batch.
     pub(crate) fn clear(&mut self) {
         self.received.fill(None);
     }
@@ -145,13 +146,13 @@ impl Batch {
         let libc::mmsghdr { msg_hdr: header, msg_len } = &self.headers[slot];
         let length = (*msg_len as usize).min(SLOT_BYTES);
         let (to, segment) = read_control(header);
-        // A connected socket tells no sender.
+        // A connected socket reports no source address.
         let from = address(&self.names[slot]).filter(|_| header.msg_namelen > 0);
         let unspecified = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0);
         RecvMeta { from: from.unwrap_or(unspecified), to, length, segment: segment.unwrap_or(length) }
     }
 
-    /// Sends datagrams of this batch through an unconnected socket. Returns how many of them the kernel did not take.
+    /// Sends datagrams of this batch through an unconnected socket. Returns how many of them failed to be sent.
     pub(crate) fn send(&mut self, socket: BorrowedFd<'_>, replies: &[Reply]) -> u64 {
         let addresses: Vec<SockAddr> = replies.iter().map(|reply| reply.to.into()).collect();
         for (index, reply) in replies.iter().enumerate() {
@@ -170,13 +171,13 @@ impl Batch {
         while sent < replies.len() {
             let headers = self.headers[sent..].as_mut_ptr();
             let left = count_of(replies.len() - sent);
-            // SAFETY: as many headers follow, and they point to memory that lives until the end of this function.
+            // SAFETY: `headers` has `left` entries, and they point to memory that lives until the end of this function.
             let result = unsafe { libc::sendmmsg(socket.as_raw_fd(), headers, left, FLAGS as _) };
             if let Ok(count @ 1..) = usize::try_from(result) {
                 sent += count;
                 continue;
             }
-            // The error is about the first one.
+            // The error applies to the first unsent datagram.
             let error = io::Error::last_os_error();
             let reply = &replies[sent];
             match error.kind() {
@@ -216,7 +217,7 @@ pub(crate) fn send(socket: BorrowedFd<'_>, bytes: &[u8], segment: usize) -> io::
     }
     let mut control = ControlBuffer([0; CONTROL_BYTES]);
     let mut vector = libc::iovec { iov_base: bytes.as_ptr().cast_mut().cast(), iov_len: bytes.len() };
-    // SAFETY: zero is a value for each field.
+    // SAFETY: all zeroes is a valid value for each field.
     let mut header: libc::msghdr = unsafe { mem::zeroed() };
     (header.msg_iov, header.msg_iovlen) = (&raw mut vector, 1);
     write_control(&mut header, &mut control, None, segment, bytes.len());
@@ -226,7 +227,7 @@ pub(crate) fn send(socket: BorrowedFd<'_>, bytes: &[u8], segment: usize) -> io::
         0.. => Ok(()),
         _ => match io::Error::last_os_error() {
             error if fails_without_gso(&error) => Err(error),
-            // The way there takes no such segments: they are too long for it, or its device cannot cut them.
+            // GSO failed: the segments exceed the path MTU, or the device does not support segmentation.
             _ => {
                 one_by_one(socket.as_raw_fd(), bytes, segment, None);
                 Ok(())
@@ -250,7 +251,7 @@ fn one_by_one(socket: RawFd, bytes: &[u8], segment: usize, destination: Destinat
 fn send_one(socket: RawFd, bytes: &[u8], destination: Destination<'_>) -> io::Result<()> {
     let mut control = ControlBuffer([0; CONTROL_BYTES]);
     let mut vector = libc::iovec { iov_base: bytes.as_ptr().cast_mut().cast(), iov_len: bytes.len() };
-    // SAFETY: zero is a value for each field.
+    // SAFETY: all zeroes is a valid value for each field.
     let mut header: libc::msghdr = unsafe { mem::zeroed() };
     (header.msg_iov, header.msg_iovlen) = (&raw mut vector, 1);
     if let Some((address, from)) = destination {
@@ -263,7 +264,7 @@ fn send_one(socket: RawFd, bytes: &[u8], destination: Destination<'_>) -> io::Re
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Makes a socket tell where its datagrams were sent to (`tells_address`), and give those of one sender together.
+/// Enables GRO on a socket and, if `needs_pktinfo` is set, reporting of each datagram's destination address.
 pub(crate) fn prepare(socket: BorrowedFd<'_>, is_ipv6: bool, needs_pktinfo: bool) -> io::Result<()> {
     if needs_pktinfo {
         match is_ipv6 {
@@ -275,7 +276,7 @@ pub(crate) fn prepare(socket: BorrowedFd<'_>, is_ipv6: bool, needs_pktinfo: bool
     Ok(())
 }
 
-/// Lets the kernel give datagrams of one sender together. Old kernels cannot.
+/// Lets the kernel coalesce datagrams from one sender (`UDP_GRO`). Does nothing on old kernels.
 pub(crate) fn enable_gro(socket: BorrowedFd<'_>) {
     let _unsupported = enable_option(socket, libc::SOL_UDP, libc::UDP_GRO);
 }
@@ -291,7 +292,7 @@ fn enable_option(socket: BorrowedFd<'_>, level: libc::c_int, option: libc::c_int
 /// Reads the control messages of a received datagram: its local address, and the length of its segments.
 fn read_control(header: &libc::msghdr) -> (Option<LocalAddr>, Option<usize>) {
     let (mut to, mut segment) = (None, None);
-    // SAFETY: the kernel has written as many bytes of control messages as the header says, each as long as it says.
+    // SAFETY: the kernel has written `msg_controllen` bytes of control messages, each with a valid `cmsg_len`.
     unsafe {
         let mut next = libc::CMSG_FIRSTHDR(header);
         while let Some(message) = next.as_ref() {
@@ -354,7 +355,7 @@ fn write_control(
     }
 }
 
-/// Adds a control message behind the `used` bytes.
+/// Appends a control message after the first `used` bytes.
 fn append_control<T>(
     control: &mut ControlBuffer,
     used: &mut usize,
@@ -363,9 +364,9 @@ fn append_control<T>(
     value: T,
 ) {
     let size = size_of::<T>() as libc::c_uint;
-    // SAFETY: these two only compute.
+    // SAFETY: these two functions only do arithmetic.
     let (space, length) = unsafe { (libc::CMSG_SPACE(size) as usize, libc::CMSG_LEN(size)) };
-    assert!(*used + space <= CONTROL_BYTES, "there is room for both kinds");
+    assert!(*used + space <= CONTROL_BYTES, "the buffer must fit both control messages");
     // SAFETY: the message lies within `control`, which is aligned for its header, as is the space of each message.
     unsafe {
         let message = control.0.as_mut_ptr().add(*used).cast::<libc::cmsghdr>();
@@ -379,7 +380,7 @@ fn append_control<T>(
 
 fn address(storage: &libc::sockaddr_storage) -> Option<SocketAddr> {
     let storage = ptr::from_ref(storage);
-    // SAFETY: the storage is as large as every kind of address, and aligned for it; the family tells which it is.
+    // SAFETY: the storage is large enough and aligned for every address type; the family identifies the type.
     unsafe {
         match libc::c_int::from((*storage).ss_family) {
             libc::AF_INET => {
@@ -412,7 +413,7 @@ mod tests {
         socket
     }
 
-    /// Receives once something has arrived.
+    /// Spins until datagrams have arrived, and returns them.
     fn receive(batch: &mut Batch, socket: &UdpSocket) -> Vec<RecvMeta> {
         loop {
             match batch.receive(socket.as_fd(), 0, BATCH) {
@@ -481,7 +482,7 @@ mod tests {
         let reply = |to| Reply { slot: 0, length: 3, segment: 3, to, from: None };
         let mut replies: Vec<Reply> =
             clients.iter().map(|client| reply(client.local_addr().unwrap())).collect();
-        // An IPv4 socket has no way to an IPv6 address.
+        // An IPv4 socket cannot send to an IPv6 address.
         replies.insert(2, reply("[::1]:9".parse().unwrap()));
         assert_eq!(batch.send(server.as_fd(), &replies), 1);
         for client in clients {

@@ -1,4 +1,4 @@
-//! One session: what it has taken and given, and how it ends.
+//! One UDP session: its counters, its retry state, and how it ends.
 
 use std::{mem, net::SocketAddr, rc::Rc, time::Duration};
 
@@ -16,17 +16,18 @@ use crate::{
     worker::Worker,
 };
 
-/// Longest datagram that is kept until it is answered, so that it can be sent to another target. Those of request and
-/// response protocols are shorter.
+/// Maximum size of a datagram that is buffered until its response arrives, so that it can be retried on another target.
+/// Datagrams of request-response protocols are shorter than this.
 const RETRY_BYTES_MAX: usize = 2_048;
 
-/// Tells sessions apart.
+/// The key that identifies a UDP session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct FlowKey {
     pub(super) client: SocketAddr,
     /// The address that the client has sent to, if the port listens on several.
     pub(super) local: Option<LocalAddr>,
-    /// The endpoint and the generation of requests; `None`: the session takes whatever its client sends.
+    /// The endpoint and the generation of a per-request session; `None` if the session receives all datagrams of its
+    /// client.
     pub(super) route: Option<(usize, u64)>,
 }
 
@@ -34,17 +35,17 @@ pub(super) struct FlowKey {
 pub(super) struct Session {
     pub(super) flow: FlowKey,
     pub(super) socket: mio::net::UdpSocket,
-    /// `None`: the session has ended.
+    /// The state of the running session; `None` once it has ended.
     pub(super) state: Option<Box<SessionState>>,
-    /// When the session last showed that it is alive, in milliseconds of the worker's clock.
+    /// Time of the session's last activity, in milliseconds of the worker's clock.
     pub(super) last_active: u64,
-    /// Number of the session's end.
+    /// Sequence number assigned when the session last ended, to detect stale entries in the idle socket queue.
     pub(super) close_seq: u64,
 }
 
-/// A session that has not ended.
+/// The state of a running UDP session.
 pub(super) struct SessionState {
-    /// How long nothing may move; zero = for ever.
+    /// How long the session may be idle; zero = no limit.
     pub(super) idle_timeout: Duration,
     pub(super) metrics: Rc<AppMetrics>,
     pub(super) udp: Rc<UdpMetrics>,
@@ -52,11 +53,11 @@ pub(super) struct SessionState {
     admitted: AdmittedConnection,
     record: Option<Box<RecordBuilder>>,
     generation_guard: GenerationGuard,
-    /// Number of datagrams that answer one of the client; 0 = not known.
+    /// Number of response datagrams expected for each client datagram; 0 = unknown.
     responses_per_request: u32,
     pending_responses: u64,
     has_response: bool,
-    /// Whether the first datagram was counted already, for a target that has refused it.
+    /// Whether the first datagram is a retry, which was already counted for the target that refused it.
     is_counted: bool,
     received: u64,
     sent: u64,
@@ -65,7 +66,7 @@ pub(super) struct SessionState {
     _upstream_guard: UpstreamGuard,
 }
 
-/// What is left of a session whose target has refused everything.
+/// The state that carries over to the next target, after a session's target was unreachable and never responded.
 #[derive(Default)]
 pub(super) struct RetrySession {
     pub(super) admitted: Option<AdmittedConnection>,
@@ -93,7 +94,7 @@ impl SessionState {
         SessionState {
             idle_timeout: local.generation.config.timeouts.udp_idle,
             metrics: Rc::clone(&config.app_metrics),
-            udp: Rc::clone(config.udp.as_ref().expect("a UDP port has them")),
+            udp: Rc::clone(config.udp.as_ref().expect("a UDP port has UDP metrics")),
             picked,
             admitted,
             record,
@@ -114,8 +115,8 @@ impl SessionState {
         self.generation_guard.generation()
     }
 
-    /// Takes a datagram of the client. Returns whether it shows that the session is alive: a request that follows one
-    /// without an answer does not.
+    /// Records a datagram from the client. Returns whether it resets the idle timeout: a request does not while an
+    /// earlier one still awaits its response.
     pub(super) fn on_request(&mut self, bytes: &[u8], segment: usize) -> bool {
         let datagrams = bytes.len().div_ceil(segment.max(1)).max(1) as u64;
         if !mem::take(&mut self.is_counted) {
@@ -133,7 +134,7 @@ impl SessionState {
         !has_pending
     }
 
-    /// Counts what the target has sent.
+    /// Records datagrams received from the target.
     pub(super) fn on_response(&mut self, worker: &Worker, length: usize, datagrams: u64) {
         self.metrics.received_upstream.add(length as u64);
         self.metrics.sent_client.add(length as u64);
@@ -151,13 +152,13 @@ impl SessionState {
         }
     }
 
-    /// Whether every request has its answers.
+    /// Whether all expected responses have arrived.
     pub(super) fn is_done(&self) -> bool {
         self.responses_per_request > 0 && self.pending_responses == 0
     }
 
-    /// Ends the session at a target where nothing listens. Returns what is left of it for another target, if this one
-    /// has answered nothing, and the datagram that waits for an answer.
+    /// Ends the session after an ICMP "port unreachable" from its target. Returns the state for a retry on another
+    /// target, if this one never responded, and the datagram that still awaits a response.
     pub(super) fn on_port_unreachable(
         mut self: Box<Self>,
         worker: &Worker,
@@ -180,7 +181,7 @@ impl SessionState {
         let mut reason = Reason::from(close_reason);
         let mut close_reason = close_reason;
         if close_reason == CloseReason::Idle && self.pending_responses > 0 {
-            // The target owes an answer.
+            // The target did not respond in time.
             self.picked.report(worker, Outcome::Failed);
             reason = Reason::TargetTimeout;
             close_reason = if self.has_response { CloseReason::Idle } else { CloseReason::NoTarget };
@@ -195,7 +196,7 @@ impl SessionState {
 }
 
 impl RetrySession {
-    /// Ends the session, because no target takes its datagram.
+    /// Ends the session, because no target accepts its datagram.
     pub(super) fn fail(self) {
         if let Some(mut admitted) = self.admitted {
             admitted.set_close_reason(CloseReason::NoTarget);
@@ -206,7 +207,7 @@ impl RetrySession {
     }
 }
 
-/// Begins the record of a session, if somebody wants it.
+/// Starts the access log record of a session, if one is needed.
 pub(super) fn start_record(
     worker: &Worker,
     config: &WorkerConfig,

@@ -1,7 +1,7 @@
-//! Balance strategies: they choose which of the available endpoints takes the next session or request.
+//! Load balancing strategies: they pick the available endpoint for the next session or request.
 //!
-//! A strategy sees only the numbers of one worker. It knows nothing of health, because unavailable endpoints are not in
-//! the set, nor of retries, because the caller names the endpoints that were tried.
+//! A strategy uses only the counters of one worker. It does not handle health, because unavailable endpoints are not in
+//! the set, or retries, because the caller lists the endpoints that were already tried.
 
 use std::{any::Any, collections::BTreeMap, sync::Arc};
 
@@ -15,15 +15,15 @@ mod round_robin;
 
 pub use super::hash_key::{hash, mix};
 
-/// The data that a strategy may use. All of it belongs to one worker; nothing here is shared or locked.
+/// The inputs of a load balancing decision. They are local to one worker; nothing here is shared or locked.
 pub struct Candidates<'a> {
     pub set: &'a EndpointSet,
     /// Number of requests or sessions that this worker has in progress at an endpoint, by index in `set.endpoints`.
     pub pending: &'a dyn Fn(usize) -> u32,
-    /// Expected response time of an endpoint in microseconds: a moving average that follows peaks, in which failures
-    /// count as slow. `None` before its first answer, and for every endpoint unless [`Balance::wants_latency`].
+    /// Expected response time of an endpoint in microseconds: a peak EWMA in which failures count as slow responses.
+    /// `None` before its first response, and for every endpoint unless [`Balance::wants_latency`].
     pub latency: &'a dyn Fn(usize) -> Option<f64>,
-    /// Hash of the property that the configuration names. `None` if the request does not have it, and always unless
+    /// Hash of the configured request attribute. `None` if the request lacks that attribute, and always unless
     /// [`Balance::wants_key`].
     pub key: Option<u64>,
     /// Endpoints that this session has tried already and must not get again, as indexes into `set.endpoints`.
@@ -32,13 +32,13 @@ pub struct Candidates<'a> {
     pub random: u64,
 }
 
-/// A strategy, with its state for one worker. It is called on the hot path: no allocation, no lock, no waiting.
+/// A load balancing strategy with its per-worker state. It runs on the hot path and must not allocate, lock or block.
 pub trait Balance {
     /// Chooses one of `set.available` that is not in `tried`, and returns its index into `set.endpoints`; `None` if
     /// there is none.
     fn pick(&self, candidates: &Candidates<'_>) -> Option<u32>;
 
-    /// Whether the strategy needs [`Candidates::latency`], so that answers are timed.
+    /// Whether the strategy needs [`Candidates::latency`], so that response times must be measured.
     fn wants_latency(&self) -> bool {
         false
     }
@@ -49,14 +49,14 @@ pub trait Balance {
     }
 }
 
-/// Function that makes a strategy for one worker and one pool.
+/// Function that creates a strategy instance for one worker and one pool.
 pub type Factory = Arc<dyn Fn() -> Box<dyn Balance> + Send + Sync>;
 
-/// Function that prepares lookup data for a set, such as a table or a ring. It runs once on the control side, and all
-/// workers read the result.
+/// Function that builds the lookup data for an endpoint set, such as a Maglev table or a hash ring. It runs once on the
+/// control runtime, and all workers read the result.
 pub type Layout = Arc<dyn Fn(&EndpointSet) -> Arc<dyn Any + Send + Sync> + Send + Sync>;
 
-/// The strategies that a configuration may name.
+/// The registry of load balancing strategies, by the name used in the configuration.
 #[derive(Clone)]
 pub struct Strategies(BTreeMap<String, Strategy>);
 
@@ -88,7 +88,7 @@ impl Default for Strategies {
 }
 
 impl Strategies {
-    /// Registers a strategy. A name that exists already gets the new meaning for pools that are compiled from now on.
+    /// Registers a strategy. An existing strategy of that name is replaced for pools that are compiled from now on.
     pub fn register(
         &mut self,
         name: impl Into<String>,
@@ -109,7 +109,7 @@ impl Strategies {
         self.0.insert(name.into(), Strategy { factory: Arc::new(factory), layout: Some(layout) });
     }
 
-    /// Returns a new instance for one worker and one pool; `None` if the name is not registered.
+    /// Creates an instance of the named strategy for one worker and one pool; `None` if the name is not registered.
     pub fn get(&self, name: &str) -> Option<Box<dyn Balance>> {
         self.0.get(name).map(|strategy| (strategy.factory)())
     }
@@ -125,11 +125,11 @@ impl Strategies {
     }
 }
 
-/// Draws an entry of `available` at random, by weight. Entries that were tried, and `except`, are left out.
+/// Picks a weighted random entry of `available`, excluding `except` and the endpoints that were already tried.
 fn sample(candidates: &Candidates<'_>, except: Option<usize>, random: u64) -> Option<usize> {
     let EndpointSet { available, weighted_index, .. } = candidates.set;
     if candidates.tried.is_empty() {
-        // The stretch of `except` is cut out of the circle, a point is drawn, and the cut is stepped over.
+        // Sample from the total weight minus that of `except`, then skip over the range of `except`.
         let (start, length) = except.map_or((u64::MAX, 0), |entry| weighted_index.span(entry));
         let total_weight = weighted_index.total_weight() - length;
         if total_weight == 0 {
@@ -138,7 +138,7 @@ fn sample(candidates: &Candidates<'_>, except: Option<usize>, random: u64) -> Op
         let point = weighted_index::scale(random, total_weight);
         return Some(weighted_index.entry_at(if point < start { point } else { point + length }));
     }
-    // This is a retry, which is rare enough to go through the whole set twice.
+    // This is a retry, which is rare enough to scan the whole set twice.
     let remaining = || {
         (0..available.len())
             .filter(|&entry| Some(entry) != except && !candidates.tried.contains(&available[entry]))
@@ -154,8 +154,8 @@ fn sample(candidates: &Candidates<'_>, except: Option<usize>, random: u64) -> Op
     None
 }
 
-/// Draws an endpoint by weight, with the key as the random number, so that equal keys still get the same one. Hash
-/// strategies use it if there is no lookup data, or if that names no endpoint that is left.
+/// Picks an endpoint by weight, using the hash key as the random number so that equal keys get the same endpoint. This
+/// is the fallback of hash strategies when there is no lookup data, or when it yields no untried endpoint.
 fn sample_by_key(candidates: &Candidates<'_>) -> Option<u32> {
     let random = mix(candidates.key.unwrap_or(candidates.random));
     sample(candidates, None, random).map(|entry| candidates.set.available[entry])

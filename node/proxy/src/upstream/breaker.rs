@@ -1,6 +1,7 @@
-//! A circuit breaker: closed while an endpoint answers well, open while it does not, and half open to find out. Pure.
+//! A circuit breaker: closed while an endpoint's error rate is low, open after it exceeds the threshold, and half-open
+//! to test for recovery. Pure.
 //!
-//! Errors are counted in a window of ten buckets, which moves on by one bucket at a time.
+//! Errors are counted in a sliding window of ten buckets, which advances one bucket at a time.
 
 use std::time::Duration;
 
@@ -20,8 +21,8 @@ pub(super) enum CircuitState {
     Open {
         until: Instant,
     },
-    /// A few requests may try the endpoint, since this moment. If their outcome never arrives, new ones may try after a
-    /// while.
+    /// A few trial requests may be sent to the endpoint. If their outcome is never reported, new ones are allowed
+    /// `open_for` after `since`.
     HalfOpen {
         since: Instant,
     },
@@ -36,7 +37,7 @@ impl CircuitState {
         matches!(self, CircuitState::HalfOpen { .. })
     }
 
-    /// Returns the value of the metric: 0 = closed, 1 = half open, 2 = open.
+    /// Returns the value of the circuit state metric: 0 = closed, 1 = half-open, 2 = open.
     pub(super) fn metric_value(self) -> u8 {
         match self {
             CircuitState::Closed => 0,
@@ -46,28 +47,28 @@ impl CircuitState {
     }
 }
 
-/// The circuit of one endpoint.
+/// The circuit breaker of one endpoint.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Circuit {
     pub(super) state: CircuitState,
-    /// Totals of (all, errors) at the beginning of each bucket, the oldest first. They only ever grow.
+    /// Cumulative (requests, errors) at the start of each bucket, oldest first. The totals only increase.
     bucket_totals: Vec<(u64, u64)>,
     /// When the next bucket begins.
     next_bucket_at: Option<Instant>,
 }
 
-/// The change of a circuit that the caller must act upon.
+/// A state transition of a circuit breaker, which the caller must act on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Transition {
     None,
     Opened,
-    /// The circuit is half open: [`TRIAL_REQUESTS`] requests may pass.
+    /// The circuit is half-open: [`TRIAL_REQUESTS`] requests may pass.
     HalfOpened,
     Closed,
 }
 
 impl Circuit {
-    /// Returns when the circuit must be looked at again at the latest.
+    /// Returns the latest time by which `update` must be called again.
     pub(super) fn next_update_at(&self) -> Option<Instant> {
         match self.state {
             CircuitState::Open { until } => Some(until),
@@ -75,7 +76,7 @@ impl Circuit {
         }
     }
 
-    /// Updates the state from the totals so far.
+    /// Updates the state from the cumulative (requests, errors) totals.
     pub(super) fn update(&mut self, totals: (u64, u64), config: &BreakerConfig, now: Instant) -> Transition {
         match self.state {
             CircuitState::Closed => self.update_window(totals, config, now),
@@ -128,7 +129,7 @@ impl Circuit {
         Transition::HalfOpened
     }
 
-    /// Begins a bucket, and forgets those before the window.
+    /// Starts a new bucket, and drops the one that leaves the window.
     fn start_bucket(&mut self, totals: (u64, u64), config: &BreakerConfig, now: Instant) {
         if self.bucket_totals.len() >= BUCKETS as usize {
             self.bucket_totals.remove(0);
@@ -137,7 +138,7 @@ impl Circuit {
         self.next_bucket_at = Some(now + (config.window / BUCKETS).max(Duration::from_millis(1)));
     }
 
-    /// Returns what was counted since the oldest bucket began.
+    /// Returns the (requests, errors) counted since the start of the oldest bucket.
     fn window_counts(&self, (all, errors): (u64, u64)) -> (u64, u64) {
         let (all_before, errors_before) = self.bucket_totals.first().copied().unwrap_or((all, errors));
         (all.wrapping_sub(all_before), errors.wrapping_sub(errors_before))

@@ -1,9 +1,9 @@
-//! Limits on the requests and sessions in progress, for an app and for each address, and the queues of those that wait.
+//! Concurrency limits for the requests and sessions of an app and of each upstream address, with their wait queues.
 //!
-//! Everything is counted per node, over all workers and generations of the app. If a limit of a few were divided among
-//! the workers, it would depend on which worker a client happens to reach. So there is one atomic count per limit,
-//! changed once when a request begins and once when it ends; only requests that have to wait take a lock. An app
-//! without such limits has none of this.
+//! Everything is counted per node, across all workers and generations of the app. If a small limit were divided among
+//! the workers, admission would depend on which worker a client happens to reach. So there is one atomic counter per
+//! limit, updated once when a request starts and once when it ends; only requests that have to wait take a lock. An app
+//! without such limits has none of this state.
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
@@ -17,35 +17,35 @@ use std::{
 
 use crate::{accept::address::Address, config::Limits};
 
-/// The requests and sessions that one app has in progress, over all its generations.
+/// The concurrency limit state of one app: its in-flight and pending requests and sessions, across all generations.
 #[derive(Default)]
 pub(crate) struct ConcurrencyLimits {
     /// HTTP requests in progress.
     pub(crate) requests: Arc<Semaphore>,
-    /// All requests and sessions that wait, for whatever reason.
+    /// All queued requests and sessions, whichever limit they are waiting for.
     pending: Arc<Semaphore>,
     pools: Mutex<BTreeMap<String, Weak<PoolLimits>>>,
 }
 
-/// The requests and sessions in progress at each address of a pool. The addresses share one queue, because each waiting
-/// request takes the first address that has room.
+/// The in-flight requests and sessions at each address of a pool. The addresses share one wait queue, because a waiting
+/// request takes the first address that has capacity.
 #[derive(Default)]
 pub(crate) struct PoolLimits {
     pub(crate) queue: Arc<WaitQueue>,
     addresses: Mutex<HashMap<Address, Weak<Semaphore>>>,
 }
 
-/// A count that has a limit.
+/// A counting semaphore whose limit is passed on each acquire.
 #[derive(Default)]
 pub(crate) struct Semaphore {
     in_use: AtomicUsize,
     pub(crate) queue: Arc<WaitQueue>,
 }
 
-/// One berth of a [`Semaphore`]. Dropping it frees the berth and wakes the first one in the queue.
+/// A permit of a [`Semaphore`]. Dropping it releases the permit and wakes the first waiter in the queue.
 pub(crate) struct Permit(Arc<Semaphore>);
 
-/// A queue for room, the longest wait first. Only the first one may take what becomes free.
+/// A FIFO queue of requests waiting for capacity. Only the first waiter may acquire a released permit.
 #[derive(Default)]
 pub(crate) struct WaitQueue {
     /// Length of the queue, to be read without the lock.
@@ -56,7 +56,7 @@ pub(crate) struct WaitQueue {
 #[derive(Default)]
 struct WaitQueueState {
     last_id: u64,
-    /// Waiting requests by number, in ascending order.
+    /// The waiting requests with their ids, in ascending order.
     waiters: VecDeque<(u64, Waker)>,
 }
 
@@ -67,7 +67,7 @@ struct Waiter {
 }
 
 impl ConcurrencyLimits {
-    /// Whether `limits` contain any limit of this kind.
+    /// Whether `limits` configures any concurrency limit.
     pub(crate) fn is_configured(limits: &Limits) -> bool {
         limits.max_in_flight > 0 || limits.target_soft > 0 || limits.target_hard > 0
     }
@@ -83,7 +83,7 @@ impl ConcurrencyLimits {
         created
     }
 
-    /// Takes a berth among those that may wait; `None` if `max` wait already.
+    /// Acquires a permit to wait in a queue; `None` if `max` requests are already pending.
     pub(crate) fn try_acquire_pending(&self, max: usize) -> Option<Permit> {
         self.pending.try_acquire(max)
     }
@@ -103,10 +103,10 @@ impl PoolLimits {
 }
 
 impl Semaphore {
-    /// Takes a berth; `None` if `max` are taken. 0 = no limit.
+    /// Acquires a permit; `None` if `max` permits are in use. 0 = no limit.
     ///
-    /// The count never exceeds `max`, not even for a moment: a request that found it too high because of another one's
-    /// failed attempt would wait for somebody to leave who was never there.
+    /// The count never exceeds `max`, not even briefly: a request that read a count inflated by another's failed
+    /// attempt would wait for the release of a permit that does not exist.
     pub(crate) fn try_acquire(self: &Arc<Self>, max: usize) -> Option<Permit> {
         let increment = |in_use: usize| (max == 0 || in_use < max).then_some(in_use + 1);
         self.in_use.fetch_update(SeqCst, SeqCst, increment).ok()?;
@@ -130,8 +130,8 @@ impl WaitQueue {
         self.length.load(SeqCst) == 0
     }
 
-    /// Wakes the first one in the queue, because there may be room. A request that joins after this check sees the room
-    /// itself.
+    /// Wakes the first waiter, because capacity may be available. A request that is enqueued after this check finds the
+    /// capacity itself.
     fn wake_first(&self) {
         if !self.is_empty()
             && let Some((_, first)) = lock(&self.state).waiters.front()
@@ -151,11 +151,11 @@ impl WaitQueue {
 }
 
 impl Waiter {
-    /// Whether this is the first one in the queue. If not, its task is woken when that may have changed.
+    /// Whether this waiter is first in the queue. Also registers its waker, which is woken when that may have changed.
     fn is_first(&self, cx: &Context<'_>) -> bool {
         let mut state = lock(&self.queue.state);
         let position = state.waiters.binary_search_by_key(&self.id, |(id, _)| *id);
-        let position = position.expect("a seat is in its line until it is dropped");
+        let position = position.expect("a waiter stays in its queue until it is dropped");
         state.waiters[position].1.clone_from(cx.waker());
         position == 0
     }
@@ -168,7 +168,7 @@ impl Drop for Waiter {
         if let Ok(position) = position {
             state.waiters.remove(position);
             self.queue.length.store(state.waiters.len(), SeqCst);
-            // There may be room for more than one.
+            // There may be capacity for more than one waiter.
             if let (0, Some((_, first))) = (position, state.waiters.front()) {
                 first.wake_by_ref();
             }
@@ -176,8 +176,8 @@ impl Drop for Waiter {
     }
 }
 
-/// Waits at the end of `line` until `attempt` returns something. It is called only once everybody ahead is gone, and
-/// again whenever somebody leaves. Ends early with the result of `give_up`, if that comes first.
+/// Waits at the end of `queue` until `attempt` returns a value. `attempt` is called once this waiter is first, and
+/// again whenever a permit is released. Returns early with the result of `poll_cancel` if that is ready first.
 pub(crate) async fn wait<T, E>(
     queue: &Arc<WaitQueue>,
     mut attempt: impl FnMut() -> Option<T>,
@@ -195,9 +195,8 @@ pub(crate) async fn wait<T, E>(
     .await
 }
 
-/// Finds an endpoint for a request that the chosen one has no room for: the one with the fewest requests in progress,
-/// if below `max`. On a tie, the first one from `start` on is taken, so that equal keys still get the same endpoint.
-/// Pure.
+/// Picks a spillover endpoint when the chosen one is at its limit: the one with the fewest in-flight requests, if below
+/// `max`. On a tie, the first one from `start` on wins, so that equal keys still get the same endpoint. Pure.
 pub(crate) fn pick_spillover(
     available: &[u32],
     in_use: impl Fn(u32) -> usize,

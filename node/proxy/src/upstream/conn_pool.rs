@@ -1,7 +1,7 @@
-//! One worker's view of an endpoint: the number of requests in progress there, and its idle connections.
+//! The per-worker state of an endpoint: its in-flight request count and its connection pool.
 //!
-//! The view is kept by address and settings and not by generation, so that counts and warm connections survive a shift.
-//! Nothing here is shared between workers.
+//! The state is keyed by address and settings rather than by generation, so that counts and pooled connections survive
+//! a traffic shift to a new generation. Nothing here is shared between workers.
 
 use std::{
     cell::{Cell, OnceCell, RefCell},
@@ -27,12 +27,12 @@ mod multiplexed;
 
 pub(crate) use multiplexed::{MultiplexedPool, PendingConnect};
 
-/// The endpoints of one app. There may be several with the same address while settings change.
+/// The endpoints of one app on one worker. Several may have the same address while settings change.
 #[derive(Default)]
 pub(crate) struct LocalEndpoints(HashMap<Address, Vec<Rc<LocalEndpoint>>>);
 
-/// Number of sweeps for which an endpoint is kept that no generation uses. A shift releases the old generation before
-/// it takes up the new one, and connections should outlive that.
+/// Number of sweeps for which an endpoint is kept although no generation uses it. A traffic shift releases the old
+/// generation before it starts using the new one, and pooled connections should survive that gap.
 const UNUSED_SWEEPS_MAX: u32 = 10;
 
 impl LocalEndpoints {
@@ -44,7 +44,7 @@ impl LocalEndpoints {
         self.0.entry(endpoint.address.clone()).or_default().push(Rc::clone(endpoint));
     }
 
-    /// Closes connections that have been idle for too long, and forgets endpoints that nothing uses.
+    /// Closes connections that have been idle for too long, and removes unused endpoints.
     pub(crate) fn sweep(&mut self, now: u64) {
         self.0.retain(|_, endpoints| {
             endpoints.retain(|endpoint| {
@@ -63,13 +63,12 @@ impl LocalEndpoints {
     }
 }
 
-/// How long before their idle timeout connections that are opened in advance are replaced, in milliseconds: two rounds
-/// of upkeep, or a quarter of the timeout if that is shorter.
+/// How long before their idle timeout preconnected connections are replaced, in milliseconds: two maintenance
+/// intervals, or a quarter of the timeout if that is shorter.
 const RENEWAL_MILLIS: u64 = 1_000;
-/// How long no connections are opened in advance after one has failed, in milliseconds. Requests still try the
-/// endpoint.
+/// How long preconnecting is suspended after a failed preconnect, in milliseconds. Requests still try the endpoint.
 const PRECONNECT_BACKOFF_MILLIS: u64 = 2_000;
-/// How long an endpoint that did not understand one version of HTTP is asked in the other one, in milliseconds.
+/// How long the other HTTP version is used after an endpoint has rejected one version, in milliseconds.
 const PROTOCOL_FALLBACK_MILLIS: u64 = 60_000;
 
 /// The settings by which two endpoints with the same address differ.
@@ -83,7 +82,7 @@ pub(crate) struct EndpointSettings {
     pub(crate) transport: Option<Arc<UpstreamTransport>>,
     /// Version of HTTP as configured.
     pub(crate) protocol: UpstreamProtocol,
-    /// Whether health checks are gRPC calls, which means that the endpoint speaks HTTP/2.
+    /// Whether health checks are gRPC calls, which implies that the endpoint supports HTTP/2.
     pub(crate) is_grpc: bool,
 }
 
@@ -104,9 +103,9 @@ impl EndpointSettings {
         self.transport.as_ref().is_some_and(|transport| transport.is_secure())
     }
 
-    /// Returns the version of HTTP for a request that needs `wanted`. The configured version comes first, then what is
-    /// negotiated inside TLS (`Auto`). Without TLS nothing is negotiated, and only gRPC cannot do without HTTP/2.
-    /// Protocol upgrades exist only in HTTP/1.1, which can be asked for inside TLS.
+    /// Returns the HTTP version for a request that needs `wanted`. The configured version takes precedence, then the
+    /// one negotiated by ALPN (`Auto`). Without TLS nothing is negotiated, and only gRPC requires HTTP/2. Protocol
+    /// upgrades exist only in HTTP/1.1, which can be requested by ALPN.
     fn protocol(&self, wanted: UpstreamProtocol) -> UpstreamProtocol {
         match (self.protocol, wanted) {
             (UpstreamProtocol::Auto, UpstreamProtocol::Http1) => UpstreamProtocol::Http1,
@@ -124,32 +123,31 @@ impl EndpointSettings {
     }
 }
 
-/// One worker's view of an endpoint.
+/// The per-worker state of an endpoint: its load, latency and pooled connections.
 pub(crate) struct LocalEndpoint {
     pub(crate) address: Address,
     pub(crate) settings: EndpointSettings,
     pub(crate) app_metrics: Rc<AppMetrics>,
     target_metrics: Rc<TargetMetrics>,
-    /// What became of requests, once an app wants to know it.
+    /// Per-target request metrics, registered on first use if the app enables them.
     request_metrics: OnceCell<Rc<TargetDetailMetrics>>,
     pending: Cell<u32>,
     /// Expected response time, while a strategy needs it.
     latency: Cell<Latency>,
     /// Number of sweeps in a row that found this endpoint unused.
     unused_sweeps: Cell<u32>,
-    /// Idle connections. The last one in is the first one out, so that few connections stay busy and the rest can time
-    /// out.
+    /// Idle HTTP/1.1 connections, reused in LIFO order so that few connections stay busy and the rest can time out.
     idle: RefCell<Vec<IdleConn>>,
-    /// Smallest number of idle connections since the last sweep: so many were not needed.
+    /// Lowest number of idle connections since the last sweep, which is the number that were never needed.
     min_idle_since_sweep: Cell<usize>,
     /// The target as the user wrote it.
     pub(crate) target: Arc<str>,
     pub(crate) multiplexed: MultiplexedPool,
-    /// Whether the latest connection that could have been shared uses HTTP/2.
+    /// Whether the most recent connection on which HTTP/2 was possible actually uses HTTP/2.
     is_http2: Cell<bool>,
-    /// Time until which gRPC uses HTTP/1.1, because the endpoint did not understand HTTP/2.
+    /// Time until which gRPC requests use HTTP/1.1, because the endpoint does not support HTTP/2.
     force_h1_until: Cell<u64>,
-    /// Time until which changes of protocol go in HTTP/2 as well, because the endpoint knows nothing else.
+    /// Time until which even protocol upgrades use HTTP/2, because the endpoint has rejected HTTP/1.1 in ALPN.
     force_h2_until: Cell<u64>,
     /// Time until which requests use HTTP/1.1 if they can, because the endpoint has sent HTTP_1_1_REQUIRED.
     http1_required_until: Cell<u64>,
@@ -157,7 +155,7 @@ pub(crate) struct LocalEndpoint {
     slow_until: Cell<u64>,
     /// Number of connections that are being opened in advance.
     pending_preconnects: Cell<usize>,
-    /// Time until which no connections are opened in advance, because the last one failed.
+    /// Time until which preconnecting is suspended, because the last preconnect failed.
     preconnect_backoff_until: Cell<u64>,
 }
 
@@ -197,7 +195,7 @@ impl LocalEndpoint {
         }
     }
 
-    /// Returns the keepalive settings for its sockets; `None` = off, or there is no network in between.
+    /// Returns the TCP keepalive settings for the endpoint's sockets; `None` if disabled or for a Unix socket.
     pub(crate) fn keepalive(&self) -> Option<socket2::TcpKeepalive> {
         match self.address {
             Address::Inet(_) => self.settings.keepalive.to_socket2(),
@@ -213,7 +211,7 @@ impl LocalEndpoint {
         self.pending.get()
     }
 
-    /// Whether another address of the same host was recently reached sooner.
+    /// Whether this address recently lost a Happy Eyeballs race to another address of the same host.
     pub(crate) fn is_slow(&self, now: u64) -> bool {
         now < self.slow_until.get()
     }
@@ -247,7 +245,7 @@ impl LocalEndpoint {
         }
     }
 
-    /// Returns the version to negotiate in TLS for a request that needs `wanted`.
+    /// Returns the HTTP version to offer by ALPN for a request that needs `wanted`.
     pub(crate) fn alpn_protocol(&self, wanted: UpstreamProtocol, now: u64) -> UpstreamProtocol {
         let has_choice = wanted == UpstreamProtocol::Auto && self.settings.protocol == UpstreamProtocol::Auto;
         let is_required = now < self.http1_required_until.get() && !self.is_h2_forced(now);
@@ -260,12 +258,12 @@ impl LocalEndpoint {
         self.http1_required_until.set(now + PROTOCOL_FALLBACK_MILLIS);
     }
 
-    /// Whether the endpoint has refused HTTP/1.1 inside TLS a moment ago.
+    /// Whether HTTP/2 must be used because the endpoint recently rejected HTTP/1.1 in ALPN.
     pub(crate) fn is_h2_forced(&self, now: u64) -> bool {
         now < self.force_h2_until.get()
     }
 
-    /// Notes that the endpoint refuses HTTP/1.1 inside TLS. False: no other version may be used.
+    /// Switches to HTTP/2 after the endpoint rejected HTTP/1.1 in ALPN. Returns false if the pool allows only HTTP/1.1.
     pub(crate) fn try_force_h2(&self, now: u64) -> bool {
         let has_choice = self.settings.protocol != UpstreamProtocol::Http1;
         if has_choice {
@@ -274,7 +272,7 @@ impl LocalEndpoint {
         has_choice
     }
 
-    /// Takes a connection that was still open a moment ago. Closed ones are dropped.
+    /// Takes an open connection from the pool. Closed connections are discarded.
     pub(crate) fn checkout(&self, cx: &mut Context<'_>, protocol: UpstreamProtocol) -> Option<UpstreamConn> {
         if protocol != UpstreamProtocol::Http1
             && let Some(conn) = self.multiplexed.checkout()
@@ -300,7 +298,7 @@ impl LocalEndpoint {
     /// Returns how many connections to open in advance.
     pub(crate) fn preconnects_needed(&self, now: u64) -> usize {
         let EndpointSettings { preconnect, idle_timeout, .. } = self.settings;
-        // A shared connection carries all requests, so no further one is needed.
+        // A multiplexed connection carries all requests, so no further one is needed.
         if preconnect == 0 || now < self.preconnect_backoff_until.get() || !self.multiplexed.is_empty() {
             return 0;
         }
@@ -308,7 +306,7 @@ impl LocalEndpoint {
         let renewal = RENEWAL_MILLIS.min(timeout / 4);
         let is_fresh = |idle: &&IdleConn| timeout == 0 || now.saturating_sub(idle.since) + renewal < timeout;
         let idle = self.idle.borrow().iter().filter(is_fresh).count();
-        // The first connection shows whether connections to this endpoint can be shared.
+        // The first connection shows whether the endpoint supports multiplexing.
         let wanted =
             if idle == 0 && self.preconnect_protocol() != UpstreamProtocol::Http1 { 1 } else { preconnect };
         wanted.saturating_sub(idle + self.pending_preconnects.get())
@@ -319,7 +317,7 @@ impl LocalEndpoint {
         self.pending_preconnects.set(self.pending_preconnects.get() + 1);
     }
 
-    /// Records that a connection was opened in advance, or that this has failed.
+    /// Records that a preconnect has finished. A failure suspends preconnecting for a while.
     pub(crate) fn finish_preconnect(&self, is_open: bool, now: u64) {
         self.pending_preconnects.set(self.pending_preconnects.get() - 1);
         self.preconnect_backoff_until.set(if is_open { 0 } else { now + PRECONNECT_BACKOFF_MILLIS });
@@ -330,14 +328,14 @@ impl LocalEndpoint {
         self.settings.preconnect_protocol()
     }
 
-    /// Marks a new connection as one that other requests can wait for, if it is expected to be shared.
+    /// Registers a pending connect that other requests can wait for, if the connection is expected to use HTTP/2.
     pub(crate) fn begin_h2_connect(self: &Rc<Self>, protocol: UpstreamProtocol) -> Option<PendingConnect> {
         let is_multiplexed =
             protocol == UpstreamProtocol::Http2 || protocol == UpstreamProtocol::Auto && self.is_http2.get();
         is_multiplexed.then(|| PendingConnect::new(self))
     }
 
-    /// Whether requests on a new connection use HTTP/2.
+    /// Returns whether a new connection uses HTTP/2, and remembers that as the expectation for later connections.
     pub(crate) fn detect_http2(&self, stream: &Stream, protocol: UpstreamProtocol) -> bool {
         let uses_http2 = protocol == UpstreamProtocol::Http2 || stream.is_http2();
         if protocol != UpstreamProtocol::Http1 {
@@ -346,8 +344,8 @@ impl LocalEndpoint {
         uses_http2
     }
 
-    /// Shares a connection with other requests, and begins one request on it. `None`: HTTP/2 was a guess, and the
-    /// endpoint has answered in HTTP/1.
+    /// Adds an HTTP/2 connection to the pool and opens one stream on it. Returns `None` if HTTP/2 was only assumed and
+    /// the endpoint responded in HTTP/1.
     pub(crate) async fn add_multiplexed(
         &self,
         mut client_conn: ClientConn,
@@ -361,7 +359,7 @@ impl LocalEndpoint {
         Some(UpstreamConn::http2(conn))
     }
 
-    /// Returns false if HTTP/2 on this new connection was a guess, and the endpoint has responded in HTTP/1.
+    /// Returns false if HTTP/2 was only assumed for this new connection and the endpoint responded in HTTP/1.
     pub(crate) async fn confirm_http2(&self, client_conn: &ClientConn, now: u64) -> bool {
         let EndpointSettings { protocol, is_grpc, .. } = self.settings;
         let is_guess = protocol == UpstreamProtocol::Auto && !is_grpc && !self.settings.uses_tls();
@@ -372,21 +370,21 @@ impl LocalEndpoint {
         !is_wrong
     }
 
-    /// Whether a connection to `other` is as good as one to this endpoint: same address, same TLS settings.
+    /// Whether connections to `other` and to this endpoint are interchangeable: same address and same TLS settings.
     pub(crate) fn is_same_peer(&self, other: &LocalEndpoint) -> bool {
         self.address == other.address && self.settings.transport == other.settings.transport
     }
 
-    /// Keeps an idle connection, even beyond `max_idle` until the next sweep. Connections that come and go with the
-    /// load of a moment are needed again in the next, and there are never more than there were requests at once.
+    /// Returns an idle connection to the pool, even above `max_idle` until the next sweep. Connections opened for a
+    /// burst are often needed again right away, and their number never exceeds the peak number of concurrent requests.
     pub(crate) fn checkin(&self, conn: UpstreamConn, now: u64) {
         if self.settings.max_idle > 0 && !conn.is_http2() {
             self.idle.borrow_mut().push(IdleConn { conn, since: now });
         }
     }
 
-    /// Closes connections that are old or closed at the other end, and those that were beyond `max_idle` all the time
-    /// since the last sweep, the oldest first.
+    /// Closes connections that have timed out or were closed by the peer. Also closes, oldest first, those above
+    /// `max_idle` that were not needed since the last sweep.
     fn sweep(&self, now: u64) {
         let timeout = millis(self.settings.idle_timeout);
         let mut cx = Context::from_waker(Waker::noop());
@@ -402,10 +400,10 @@ impl LocalEndpoint {
     }
 }
 
-/// One request or session in progress at an endpoint, with its berth there if berths are counted.
+/// Counts one in-flight request or session at an endpoint, and holds its concurrency permit if there is a limit.
 pub(crate) struct InFlight(
     pub(crate) Rc<LocalEndpoint>,
-    #[expect(dead_code, reason = "it is given back when this is dropped")] Option<Permit>,
+    #[expect(dead_code, reason = "the permit is released on drop")] Option<Permit>,
 );
 
 impl InFlight {
@@ -450,9 +448,9 @@ mod tests {
         );
         assert_eq!(endpoint.preconnects_needed(0), 3);
         endpoint.begin_preconnect();
-        assert_eq!(endpoint.preconnects_needed(0), 2, "one is on its way");
+        assert_eq!(endpoint.preconnects_needed(0), 2, "one preconnect is pending");
         endpoint.finish_preconnect(false, 0);
-        assert_eq!(endpoint.preconnects_needed(PRECONNECT_BACKOFF_MILLIS - 1), 0, "it failed");
+        assert_eq!(endpoint.preconnects_needed(PRECONNECT_BACKOFF_MILLIS - 1), 0, "backoff after a failure");
         assert_eq!(endpoint.preconnects_needed(PRECONNECT_BACKOFF_MILLIS), 3);
         let mut peers = Vec::new();
         for at in [5_000, 6_000, 7_000, 8_000] {
@@ -463,10 +461,10 @@ mod tests {
             peers.push(listener.accept().await.unwrap());
         }
         assert_eq!(endpoint.preconnects_needed(9_000), 0);
-        assert_eq!(endpoint.preconnects_needed(5_000 + 29_000), 0, "one is too many");
-        assert_eq!(endpoint.preconnects_needed(7_000 + 29_000), 2, "before they are closed");
+        assert_eq!(endpoint.preconnects_needed(5_000 + 29_000), 0, "only the surplus connection is expiring");
+        assert_eq!(endpoint.preconnects_needed(7_000 + 29_000), 2, "expiring connections are replaced early");
         endpoint.sweep(7_000 + 29_000);
-        assert_eq!(endpoint.idle.borrow().len(), 2, "and the old ones are, when it is time");
+        assert_eq!(endpoint.idle.borrow().len(), 2, "expired connections are closed");
     }
 
     #[test]
@@ -486,7 +484,7 @@ mod tests {
         );
         assert_eq!(endpoint.preconnects_needed(0), 1);
         endpoint.begin_preconnect();
-        assert_eq!(endpoint.preconnects_needed(0), 0, "it is on its way");
+        assert_eq!(endpoint.preconnects_needed(0), 0, "the preconnect is pending");
     }
 
     #[test]
@@ -511,7 +509,7 @@ mod tests {
         }
     }
 
-    /// Writes the certificate of an authority to a file.
+    /// Writes a CA certificate to a temporary file.
     fn ca_file() -> tempfile::NamedTempFile {
         let generated = rcgen::generate_simple_self_signed(["a.test".to_owned()]).unwrap();
         let file = tempfile::NamedTempFile::new().unwrap();
@@ -553,6 +551,6 @@ mod tests {
             assert_eq!(idle(), 5, "four of them were needed");
         }
         endpoint.sweep(0);
-        assert_eq!(idle(), 2, "nobody needed any");
+        assert_eq!(idle(), 2, "none were needed");
     }
 }

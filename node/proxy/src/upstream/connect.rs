@@ -1,17 +1,18 @@
-//! Connects to an endpoint, trying one endpoint after the other until a shared deadline.
+//! Connects to an upstream endpoint, trying one endpoint after another until a shared deadline.
 //!
-//! This follows Happy Eyeballs (RFC 8305). A host is a name, or the target of one SRV record. Each of its addresses is
-//! an endpoint of its own, with its own checks, counts and share of the traffic. So the balance strategy chooses the
-//! first endpoint to try, and for it IPv4 waits behind IPv6 (see `spots` in [`crate::upstream`]).
+//! This follows Happy Eyeballs (RFC 8305). A host is a DNS name or the target of one SRV record. Each of its addresses
+//! is a separate endpoint, with its own health checks, counters and share of the traffic. So the load balancing
+//! strategy picks the first endpoint to try, and IPv4 addresses are backups for IPv6 ones (see `target_addresses` in
+//! `pool_task`).
 //!
-//! This module adds the change between families: if the first endpoint belongs to a host with both families, the next
-//! attempt always goes to an address of the other family of the same host, which is the order of §4. It begins as soon
-//! as the first attempt has failed, or after [`ATTEMPT_DELAY`] if that is still going on. Then both go on; the first to
-//! succeed is used and the other one is closed.
+//! This module adds the fallback between address families: if the first endpoint belongs to a dual-stack host, the next
+//! attempt always goes to an address of the other family of the same host, which is the order of §4. It starts as soon
+//! as the first attempt has failed, or after [`ATTEMPT_DELAY`] if that is still pending. Then both attempts race; the
+//! first to succeed is used and the other is closed.
 //!
-//! An attempt that was overtaken counts as failed, and for [`FAMILY_PREFERENCE_TTL`] this worker begins with the other family, so
-//! that a family that leads nowhere delays one connection and not each. An attempt includes the TLS handshake of pools
-//! that use TLS: a path on which only small packets pass is of no use.
+//! If the second attempt wins, the first counts as failed, and this worker starts with the other family for
+//! [`FAMILY_PREFERENCE_TTL`], so that a broken family delays one connection rather than all. An attempt includes the
+//! TLS handshake if the pool uses TLS: a path that only carries small packets is unusable.
 
 use std::{
     cell::Cell,
@@ -63,23 +64,23 @@ const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// How long to prefer the family that was faster. RFC 6555 §4.2 suggests ten minutes, for a client that may have moved
 /// to another network since.
 const FAMILY_PREFERENCE_TTL: Duration = Duration::from_secs(60);
-/// How long a host may acknowledge nothing before it counts as gone, however long an answer may take (tcp(7),
-/// TCP_USER_TIMEOUT).
+/// How long sent data may stay unacknowledged before the connection is dropped, regardless of the response timeout
+/// (tcp(7), TCP_USER_TIMEOUT).
 #[cfg(target_os = "linux")]
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
-/// Name of HTTP/1.1 in TLS (RFC 7301 §6).
+/// ALPN protocol ID of HTTP/1.1 (RFC 7301 §6).
 const ALPN_HTTP1: &[u8] = b"http/1.1";
-/// Pause before trying again to connect to a socket file whose queue is full.
+/// Delay before retrying a connect to a Unix socket whose listen backlog is full.
 const BACKLOG_FULL_DELAY: Duration = Duration::from_millis(10);
-/// How long to go on trying if every endpoint refuses connections, as a program does for a moment while it restarts.
+/// How long to keep retrying if every endpoint refuses connections, as a server does briefly while it restarts.
 const REFUSED_RETRY_MAX: Duration = Duration::from_secs(1);
-/// Pause before all endpoints are tried again; it doubles each time.
+/// Initial backoff before retrying when every endpoint refuses connections; it doubles each time.
 const REFUSED_BACKOFF_MIN: Duration = Duration::from_millis(50);
-/// Largest number of sessions and requests that may go on trying at the same time, per worker. For all others, a
-/// refused connection is the end.
+/// Maximum number of sessions and requests per worker that may be waiting to retry refused connects. Any further ones
+/// fail without that retry.
 const CONNECT_RETRIES_WAITING_MAX: usize = 1_000;
 
-/// The reason why no endpoint was reached.
+/// The reason why no endpoint could be connected to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ConnectError {
     /// Every endpoint that could be tried has failed.
@@ -88,7 +89,7 @@ pub(crate) enum ConnectError {
     Aborted,
 }
 
-/// The endpoints that one session or request has tried, and until when it may go on trying.
+/// The connection attempts of one session or request: the endpoints tried so far, and the deadline.
 pub(crate) struct Attempts<'a> {
     pool: &'a LocalPool,
     view: Rc<EndpointView>,
@@ -98,32 +99,32 @@ pub(crate) struct Attempts<'a> {
     tried: Vec<u32>,
     deadline: u64,
     options: SocketOptionTiming,
-    /// Version of HTTP that the request needs, if that is negotiated inside TLS.
+    /// HTTP version that the request requires, where the version is negotiated by ALPN.
     required_protocol: UpstreamProtocol,
-    /// The last pause after every endpoint refused; zero before the first one.
+    /// The last backoff delay after every endpoint refused the connection; zero before the first one.
     backoff: Duration,
-    /// Where the log finds what was tried; `None`: it does not want to know.
+    /// Records the attempts for the access log; `None` if they are not logged.
     pub(crate) attempt_log: Option<&'a AttemptLog>,
 }
 
-/// When a new socket gets its options, each of which costs a system call.
+/// When the socket options of a new connection are set. Each option costs a system call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SocketOptionTiming {
-    /// The options are set before the socket connects, for connections that are used again and again.
+    /// The options are set before the socket connects. This is for pooled connections.
     Now,
     /// The caller sets the options later (see [`crate::tcp`]): most sessions end before they need the options.
     Later,
 }
 
-/// A request that waits for room at an endpoint; counted while it waits.
+/// Counts a request or session as pending while it is queued for capacity.
 pub(crate) struct PendingGuard(
     Rc<AppMetrics>,
-    #[expect(dead_code, reason = "it is given back when this is dropped")] Permit,
+    #[expect(dead_code, reason = "the permit is released on drop")] Permit,
 );
 
-/// The reason why a wait for room has ended without an endpoint.
+/// The reason why a wait for capacity ended without an endpoint.
 pub(crate) enum QueueError<E> {
-    /// The largest allowed number of requests waits already.
+    /// The maximum number of requests is already queued.
     Full,
     /// There is no endpoint left to wait for.
     NoEndpoint,
@@ -131,7 +132,7 @@ pub(crate) enum QueueError<E> {
 }
 
 impl PendingGuard {
-    /// Begins to wait; `None` if too many wait already.
+    /// Counts one more pending request; `None` if the queue is full or queueing is disabled.
     pub(crate) fn acquire(worker: &Worker, serving: &WorkerConfig) -> Option<PendingGuard> {
         let generation = &serving.local.generation;
         let limits = &generation.config.limits;
@@ -153,7 +154,7 @@ impl Drop for PendingGuard {
     }
 }
 
-/// The permission to go on trying while every endpoint refuses connections. Dropping it gives it back.
+/// A permit to back off and retry while every endpoint refuses connections. It is released on drop.
 struct RetryPermit<'a>(&'a Cell<usize>);
 
 impl RetryPermit<'_> {
@@ -172,24 +173,24 @@ impl Drop for RetryPermit<'_> {
     }
 }
 
-/// The index of an endpoint, and the berth taken there.
+/// The index of an endpoint, and the concurrency permit acquired for it, if it has a limit.
 type IndexAndPermit = (u32, Option<Permit>);
 
-/// An endpoint that was chosen for a session or request.
+/// An endpoint that was picked for a session or request.
 pub(crate) struct PickedEndpoint {
     pub(crate) in_flight: InFlight,
     index: u32,
-    /// When the endpoint was chosen, if answers are timed.
+    /// When the endpoint was picked, if response times are measured.
     picked_at: Option<Instant>,
 }
 
-/// What a session keeps of its attempts: its berth at the endpoint, and how to report the outcome there.
+/// The endpoint of an established session: holds its in-flight count and permit, and reports the outcome later.
 pub(crate) struct SessionEndpoint {
     in_flight: InFlight,
     stats: Option<Arc<EndpointStats>>,
     is_half_open: bool,
     picked_at: Option<Instant>,
-    /// The app, if it wants to know of each target what became of its sessions.
+    /// The name of the app, if per-target metrics are enabled for it.
     metrics_app: Option<Arc<str>>,
 }
 
@@ -216,14 +217,14 @@ impl SessionEndpoint {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Success,
-    /// The endpoint answered with an error of its own.
+    /// The endpoint responded with a server error other than 502, 503 or 504.
     Error,
-    /// The endpoint was not reached, did not answer in time, broke off, or said itself that it cannot serve.
+    /// The endpoint was unreachable, timed out, reset the connection, or responded with 502, 503 or 504.
     Failed,
 }
 
 impl Outcome {
-    /// Returns the outcome for a status code. 502, 503 and 504 say that an endpoint cannot serve.
+    /// Classifies an HTTP status code. 502, 503 and 504 mean that the endpoint cannot serve requests.
     pub(crate) fn from_status(status: u16) -> Outcome {
         match status {
             502..=504 => Outcome::Failed,
@@ -248,7 +249,7 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Prepares the attempts of a TCP session. The caller sets the options of the socket once they matter.
+    /// Prepares the attempts of a TCP session. The caller sets the socket options later, once they are needed.
     pub(crate) fn for_session(
         worker: &Worker,
         pool: &'a LocalPool,
@@ -258,7 +259,7 @@ impl<'a> Attempts<'a> {
         Attempts { options: SocketOptionTiming::Later, ..Attempts::new(worker, pool, key, deadline) }
     }
 
-    /// Requires this version of HTTP from endpoints where it is negotiated.
+    /// Requires this HTTP version from endpoints that negotiate the version by ALPN.
     pub(crate) fn require_protocol(&mut self, protocol: UpstreamProtocol) {
         self.required_protocol = protocol;
     }
@@ -282,12 +283,12 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Undoes [`Attempts::restrict_to`] after the first choice, so that a failed connect can go elsewhere.
+    /// Undoes [`Attempts::restrict_to`] after the first pick, so that a failed connect can be retried elsewhere.
     pub(crate) fn lift_restriction(&mut self) {
         self.tried.clear();
     }
 
-    /// Chooses an endpoint. If others wait for room already, none is chosen, because they come first.
+    /// Picks an endpoint. Fails if other requests are already queued for capacity, because they take precedence.
     pub(crate) fn pick(&self, worker: &Worker) -> Result<PickedEndpoint, PickError> {
         match self.pool.wait_queue() {
             Some(queue) if !queue.is_empty() => Err(PickError::AtCapacity),
@@ -295,7 +296,7 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Chooses an endpoint even if others wait for room.
+    /// Picks an endpoint even if other requests are queued for capacity.
     fn pick_bypassing_queue(&self, worker: &Worker) -> Result<PickedEndpoint, PickError> {
         let mut picked = self.pool.pick(worker, &self.view, self.key, &self.tried)?;
         if self.view.set.has_dual_stack {
@@ -319,8 +320,8 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Returns the picked endpoint if its circuit is closed or lets this request try it, and otherwise another one for
-    /// which that is true.
+    /// Returns the picked endpoint if its circuit is closed or grants this request a trial permit. Otherwise picks
+    /// another endpoint for which that is true.
     fn pick_with_trial_permit(
         &self,
         worker: &Worker,
@@ -337,7 +338,7 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Replaces an address that was overtaken a while ago by another address of the same host.
+    /// Replaces an address that recently lost a Happy Eyeballs race with one of the other family of the same host.
     fn prefer_faster_family(&self, worker: &Worker, picked: IndexAndPermit) -> IndexAndPermit {
         let is_slow = |index: u32| self.view.endpoints[index as usize].is_slow(worker.clock.now());
         if !is_slow(picked.0) {
@@ -346,7 +347,7 @@ impl<'a> Attempts<'a> {
         self.pick_other_family(worker, picked.0).filter(|(fallback, _)| !is_slow(*fallback)).unwrap_or(picked)
     }
 
-    /// Waits until an endpoint has room, behind all that wait already. `mark_failed` is polled in the meantime.
+    /// Waits in FIFO order until an endpoint has capacity. The wait is cancelled when `poll_cancel` is ready.
     pub(crate) async fn wait_for_capacity<E>(
         &mut self,
         worker: &Worker,
@@ -369,7 +370,7 @@ impl<'a> Attempts<'a> {
         waited.map_err(QueueError::Cancelled)?.map_err(|_no_endpoint| QueueError::NoEndpoint)
     }
 
-    /// Chooses an endpoint that was not tried yet, or any if all were, and sets the time by which it must be reached.
+    /// Picks an untried endpoint for a retry, or any endpoint if all were tried, and sets the new connect deadline.
     pub(crate) fn pick_for_retry(
         &mut self,
         worker: &Worker,
@@ -384,17 +385,17 @@ impl<'a> Attempts<'a> {
         self.pick_bypassing_queue(worker).ok()
     }
 
-    /// Sets the time by which an endpoint that was chosen after a wait must be reached.
+    /// Sets the connect deadline, for an endpoint that was picked after a wait.
     pub(crate) fn set_deadline(&mut self, deadline: u64) {
         self.deadline = deadline;
     }
 
-    /// Returns what ends sessions at the chosen endpoint; `None`: nothing does.
+    /// Returns the token that is cancelled when the picked endpoint becomes unhealthy; `None` if sessions stay open then.
     pub(crate) fn session_token(&self, picked: &PickedEndpoint) -> Option<&Arc<CancellationToken>> {
         self.view.set.endpoints[picked.index as usize].down_token.as_ref()
     }
 
-    /// Reports the outcome at the chosen endpoint; to be called once.
+    /// Reports the outcome at the picked endpoint. Call this once per attempt.
     pub(crate) fn report(&self, worker: &Worker, picked: &PickedEndpoint, outcome: Outcome) {
         let Endpoint { stats, is_half_open, .. } = &self.view.set.endpoints[picked.index as usize];
         if let Some(stats) = stats {
@@ -412,7 +413,7 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Returns what a session keeps that reports its outcome later.
+    /// Converts the picked endpoint into a handle with which a session reports its outcome later.
     #[cfg(target_os = "linux")]
     pub(crate) fn session_endpoint(&self, picked: PickedEndpoint) -> SessionEndpoint {
         let Endpoint { stats, is_half_open, .. } = &self.view.set.endpoints[picked.index as usize];
@@ -425,8 +426,8 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Connects to `chosen`, or to other endpoints if that fails; `chosen` is then the one that was reached. If every
-    /// endpoint refuses, all are tried again for up to [`REFUSED_RETRY_MAX`].
+    /// Connects to `picked`, or to other endpoints if that fails; `picked` is updated to the endpoint that was
+    /// connected to. If every endpoint refuses the connection, all are retried for up to [`REFUSED_RETRY_MAX`].
     pub(crate) async fn connect(
         &mut self,
         worker: &Worker,
@@ -449,8 +450,7 @@ impl<'a> Attempts<'a> {
                     )
                     .await
                 }
-                // The race is on the heap. Few targets are names with both families, so connections to the others stay
-                // small.
+                // Box the race: few targets are dual-stack names, and this keeps the future small for all others.
                 true => Box::pin(self.race(worker, timer, until, picked)).await,
             };
             let mut error = match result {
@@ -466,7 +466,7 @@ impl<'a> Attempts<'a> {
                 }
                 Err(AttemptError::Expired(Expiry::Aborted)) => return Err(ConnectError::Aborted),
             };
-            // Endpoints that still refuse while this session waits for them were reported already.
+            // During backoff, endpoints that still refuse connections were already reported as failed.
             if self.backoff.is_zero() {
                 self.report(worker, picked, Outcome::Failed);
             }
@@ -483,8 +483,8 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Chooses any endpoint again after a pause, which doubles each time. `None`: the time is over, or too many wait
-    /// already.
+    /// Picks any endpoint again after a backoff that doubles each time. Returns `None` if time has run out or too many
+    /// requests are already backing off.
     async fn pick_after_backoff(&mut self, worker: &Worker, timer: &Timer) -> Option<PickedEndpoint> {
         let delay = if self.backoff.is_zero() { REFUSED_BACKOFF_MIN } else { self.backoff * 2 };
         if delay * 2 > REFUSED_RETRY_MAX {
@@ -499,8 +499,9 @@ impl<'a> Attempts<'a> {
         self.pick_bypassing_queue(worker).ok()
     }
 
-    /// Connects to `chosen` and, if that takes long, to its rival at the same time. `chosen` becomes the one that was
-    /// reached, or the last one that failed. The failure of the other one is reported.
+    /// Connects to `picked` and, after `ATTEMPT_DELAY`, also to an address of the host's other family. `picked` is
+    /// updated to the endpoint that connected, or to the last one that failed. The failure of the other endpoint is
+    /// reported.
     async fn race(
         &mut self,
         worker: &Worker,
@@ -548,7 +549,7 @@ impl<'a> Attempts<'a> {
         self.tried.push(failed.index);
     }
 
-    /// Picks an address of the other family of the same host that was not tried.
+    /// Picks an untried address of the same host in the other address family.
     fn pick_other_family(&self, worker: &Worker, original: u32) -> Option<IndexAndPermit> {
         let set = &self.view.set;
         let original = &set.endpoints[original as usize];
@@ -566,7 +567,7 @@ impl<'a> Attempts<'a> {
         Some((index, self.pool.acquire_permit(&self.view, index).ok()?))
     }
 
-    /// Marks an endpoint as tried and chooses another one.
+    /// Marks the failed endpoint as tried and picks another one.
     fn pick_replacement(&mut self, worker: &Worker, failed: &PickedEndpoint) -> Option<PickedEndpoint> {
         self.tried.push(failed.index);
         if self.view.set.endpoints[failed.index as usize].dual_stack.is_some()
@@ -574,12 +575,12 @@ impl<'a> Attempts<'a> {
         {
             return Some(self.start_attempt(fallback));
         }
-        // The request may go ahead of those that wait, because it has waited for its turn already.
+        // The request may bypass the queue, because it was already admitted once.
         self.pick_bypassing_queue(worker).ok()
     }
 
-    /// Returns the time by which the next endpoint must be reached. An endpoint that does not answer at all must leave
-    /// time for the others, so it gets half of what is left while there is another one.
+    /// Returns the deadline of the next connection attempt. An unresponsive endpoint must leave time for the others, so
+    /// the attempt gets half of the remaining time while untried endpoints remain.
     fn attempt_deadline(&self, now: u64, concurrent: usize) -> u64 {
         let all = self.view.set.available.len() + self.view.set.reserve.len();
         let others = all.saturating_sub(self.tried.len() + concurrent);
@@ -590,7 +591,7 @@ impl<'a> Attempts<'a> {
     }
 }
 
-/// Opens a connection in advance. `None`: that failed, which is counted.
+/// Opens a connection in advance. Returns `None` on failure, which is counted in the metrics.
 pub(crate) async fn preconnect(
     clock: &Clock,
     timer: &Timer,
@@ -643,7 +644,7 @@ async fn connect(
         Ok(Err(error)) => {
             metrics.connects_failed.inc();
             tracing::debug!(endpoint = %endpoint.address, %error, "connect failed");
-            // A socket file does not exist while its program starts.
+            // A Unix socket does not exist yet while its server is starting.
             let is_refused =
                 matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound);
             Err(if is_refused { AttemptError::Refused } else { AttemptError::Failed })
@@ -655,7 +656,7 @@ async fn connect(
     }
 }
 
-/// Whether the endpoint has refused HTTP/1.1, which is asked for where the connection is to change its protocol.
+/// Whether the endpoint rejected ALPN when only HTTP/1.1 was offered, as is done for protocol upgrades.
 fn is_http1_alpn_rejected(required_protocol: UpstreamProtocol, error: &io::Error) -> bool {
     const REFUSED: rustls::Error =
         rustls::Error::AlertReceived(rustls::AlertDescription::NoApplicationProtocol);
@@ -712,8 +713,8 @@ async fn dial_tcp(
     reject_self_connect(&socket, address)?;
     let stream = TcpStream::from_std(socket.into())?;
     let ready = stream.ready(Interest::WRITABLE | Interest::ERROR).await?;
-    // A socket that has failed is writable as well, but then always has an error, too. Without that there is no need to
-    // ask the kernel for the result.
+    // A failed socket is also writable, but then always reports an error or hang-up too. Otherwise there is no need to
+    // query SO_ERROR.
     if (ready.is_error() || ready.is_write_closed())
         && let Some(error) = stream.take_error()?
     {
@@ -722,21 +723,21 @@ async fn dial_tcp(
     Ok(stream)
 }
 
-/// Removes the limit on how long the other side may acknowledge nothing, for data whose end only the two sides know.
+/// Disables TCP_USER_TIMEOUT, for tunnels, whose lifetime only the two peers can decide.
 pub(crate) fn disable_user_timeout(stream: &TcpStream) {
-    // This fails for socket files, which have no such limit.
+    // This fails for Unix sockets, which have no such timeout.
     #[cfg(target_os = "linux")]
     let _result = SockRef::from(stream).set_tcp_user_timeout(None);
     #[cfg(not(target_os = "linux"))]
     let _ = stream;
 }
 
-/// Connects to a socket file. The connection is there at once, unless the queue of the listening socket is full. Then
-/// connect(2) returns `EAGAIN`, and as the kernel does not tell when there is room, this tries again until the caller
-/// gives up.
+/// Connects to a Unix socket. This completes immediately unless the listen backlog is full. Then connect(2) returns
+/// `EAGAIN`, and since the kernel gives no notification when the backlog has space, this retries until the caller drops
+/// the future.
 ///
-/// The socket is kept in a `TcpStream` as well. Apart from addresses and options, which are never asked of it,
-/// everything done with one is recv(2), send(2), shutdown(2), splice(2) and epoll(7), which are the same for both.
+/// The socket is wrapped in a `TcpStream`. Its addresses and options are never queried, and all other operations are
+/// recv(2), send(2), shutdown(2), splice(2) and epoll(7), which work the same for both socket types.
 pub(crate) async fn dial_unix(path: &Path) -> io::Result<TcpStream> {
     let address = SockAddr::unix(path)?;
     loop {

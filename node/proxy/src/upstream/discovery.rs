@@ -1,4 +1,5 @@
-//! Sources of endpoints outside DNS, such as containers or a registry: code of the embedding program that targets name.
+//! Pluggable service discovery outside DNS, such as containers or a registry. The embedding program provides the
+//! sources, and targets refer to them by name.
 
 use std::{collections::BTreeMap, future::Future, net::SocketAddr, pin::Pin, sync::Arc};
 
@@ -11,24 +12,24 @@ use super::{
 
 /// Name of the source of targets such as `docker:app=web`.
 const DOCKER: &str = "docker";
-/// Beginning of targets of all other sources: `custom:NAME:QUERY`.
+/// Prefix of the targets of all other sources: `custom:NAME:QUERY`.
 const CUSTOM_PREFIX: &str = "custom:";
 
-/// Finds the endpoints that a target stands for.
+/// A service discovery source, which resolves a target to its endpoints.
 pub trait Source: Send + Sync {
-    /// Returns a future that follows a target for as long as it is polled: it tells `endpoints` what there is, and again
-    /// after every change. `query` is what the target says behind the name of the source.
+    /// Returns a future that watches a target for as long as it is polled: it publishes the current addresses to
+    /// `endpoints`, and again after every change. `query` is the part of the target after the name of the source.
     ///
-    /// Apps that ask the same share one future. It runs on the control runtime, never in the way of traffic, and is
-    /// dropped when nobody needs it any more. If it ends, the endpoints stay as they are.
+    /// Apps with the same target share one future. It runs on the control runtime, never on the traffic path, and is
+    /// dropped when no app uses the target any more. If it completes, the last published endpoints remain.
     fn follow(&self, query: &str, endpoints: Endpoints) -> Pin<Box<dyn Future<Output = ()> + Send>>;
 }
 
-/// Where a [`Source`] tells what it has found.
+/// The handle through which a [`Source`] publishes the endpoints of a target.
 pub struct Endpoints(watch::Sender<NameState>);
 
 impl Endpoints {
-    /// Replaces the endpoints by these. Those that stay keep their sessions, counts and health.
+    /// Replaces the endpoints with these addresses. Endpoints that remain keep their sessions, counters and health state.
     pub fn set(&self, addresses: impl IntoIterator<Item = SocketAddr>) {
         let mut addresses: Vec<SocketAddr> = addresses.into_iter().collect();
         addresses.sort_unstable();
@@ -41,19 +42,20 @@ impl Endpoints {
         NameState { resolution: Resolution::Resolved, addresses: resolved.collect() }.publish(&self.0);
     }
 
-    /// Says why it is not known what there is. The endpoints stay as they were told last.
+    /// Reports why discovery failed. The last published endpoints remain in use.
     pub fn set_error(&self, reason: impl Into<String>) {
         let addresses = Arc::clone(&self.0.borrow().addresses);
         NameState { resolution: Resolution::Failed(reason.into()), addresses }.publish(&self.0);
     }
 }
 
-/// The sources that targets can name: `docker:QUERY` for the one called `docker`, `custom:NAME:QUERY` for all others.
+/// The registry of discovery sources. Targets use `docker:QUERY` for the source named `docker`, and `custom:NAME:QUERY`
+/// for all others.
 #[derive(Clone, Default)]
 pub struct Sources(BTreeMap<String, Arc<dyn Source>>);
 
 impl Sources {
-    /// Adds a source under a name, in place of one that had it.
+    /// Registers a source under a name, replacing any existing source of that name.
     pub fn register(&mut self, name: impl Into<String>, source: impl Source + 'static) {
         self.0.insert(name.into(), Arc::new(source));
     }
@@ -68,8 +70,8 @@ impl Sources {
     }
 }
 
-/// Returns the name of the source and the query of a target; `None`: it is an address or a name in DNS. A host may be
-/// called `docker`, and is then followed by its port.
+/// Splits a target into source name and query; `None` if it is an address or a DNS name. `docker:` followed by a port
+/// number is a host named `docker`.
 pub(super) fn parse_target(target: &str) -> Option<(&str, &str)> {
     let is_port = |text: &str| text.parse::<u16>().is_ok();
     match target.strip_prefix(CUSTOM_PREFIX) {
@@ -78,7 +80,7 @@ pub(super) fn parse_target(target: &str) -> Option<(&str, &str)> {
     }
 }
 
-/// Lets the source follow a target, until nothing uses that any more.
+/// Runs the discovery source of a target until the target has no subscribers.
 pub(super) async fn run_source(
     shared: Arc<ResolverState>,
     resolver_query: Query,
@@ -89,12 +91,12 @@ pub(super) async fn run_source(
     let mut watcher = match shared.sources.0.get(name) {
         Some(source) => source.follow(query, endpoints),
         None => {
-            endpoints.set_error(format!("this program has no source `{name}`"));
+            endpoints.set_error(format!("unknown discovery source `{name}`"));
             Box::pin(std::future::pending())
         }
     };
     loop {
-        // Both are cancel-safe: the future is kept, and the other waits for a condition.
+        // Both arms are cancel-safe: the future is kept across iterations, and `closed` only waits for a condition.
         tokio::select! {
             () = &mut watcher => watcher = Box::pin(std::future::pending()),
             () = sender.closed() => if shared.remove_if_unused(&resolver_query, &sender) { return },

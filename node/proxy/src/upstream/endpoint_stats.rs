@@ -1,7 +1,7 @@
-//! Counts of what sessions and requests meet at one endpoint, over all workers of the node.
+//! Outcome counters of one endpoint across all workers of the node, for outlier detection and the circuit breaker.
 //!
-//! Workers only write here, each in a cell of its own, and read a shared number when something fails. The keeper adds
-//! the cells up and decides. Picking an endpoint reads none of it, unless a circuit is half open.
+//! Each worker writes to its own counters, and to a shared count of consecutive failures. The pool task sums the
+//! counters and makes the decisions. Picking an endpoint reads none of this unless a circuit is half-open.
 
 use std::sync::{
     Arc,
@@ -12,21 +12,21 @@ use tokio::sync::Notify;
 
 use crate::{config::PoolConfig, upstream::connect::Outcome};
 
-/// Counts of one endpoint. It exists only if the settings of the pool need it.
+/// Outcome counters of one endpoint. They exist only if the pool uses outlier detection or a circuit breaker.
 #[derive(Debug)]
 pub(crate) struct EndpointStats {
-    /// Number of failures in a row that alerts the keeper; 0 = off.
+    /// Number of consecutive failures at which the pool task is notified; 0 = off.
     failures_max: u32,
     consecutive_failures: AtomicU32,
-    /// One cell per worker; empty without a circuit breaker.
+    /// One entry per worker; empty without a circuit breaker.
     counts: Box<[WorkerCounts]>,
     /// Number of requests that may still try a half-open circuit.
     trial_permits: AtomicU32,
-    /// Wakes the keeper.
+    /// Wakes the pool task.
     notify: Arc<Notify>,
 }
 
-/// Each worker has a cache line of its own, so that workers do not slow each other down.
+/// The request and error counts of one worker, aligned to a cache line to avoid false sharing.
 #[repr(align(128))]
 #[derive(Debug, Default)]
 struct WorkerCounts {
@@ -35,7 +35,7 @@ struct WorkerCounts {
 }
 
 impl EndpointStats {
-    /// Makes the counts; `None` if the settings of the pool need none.
+    /// Creates the counters; `None` if the pool uses neither outlier detection nor a circuit breaker.
     pub(super) fn for_pool(
         pool: &PoolConfig,
         workers: usize,
@@ -54,7 +54,7 @@ impl EndpointStats {
         })
     }
 
-    /// Records an outcome. `is_trial` means that the circuit was half open, so that the keeper waits for this.
+    /// Records an outcome. `is_trial` means that the circuit was half-open, so the pool task is waiting for this outcome.
     pub(crate) fn report(&self, worker: usize, outcome: Outcome, is_trial: bool) {
         if let Some(counts) = self.counts.get(worker) {
             // Adds one by a load and a store, not by an atomic addition: this worker is the only writer.
@@ -70,8 +70,8 @@ impl EndpointStats {
             }
             Outcome::Success | Outcome::Error => {}
             Outcome::Failed if self.failures_max > 0 => {
-                // The keeper is woken again after the same number of further failures, in case no endpoint could be
-                // ejected the first time.
+                // The pool task is notified again after the same number of further failures, in case the endpoint could
+                // not be ejected the first time.
                 if (self.consecutive_failures.fetch_add(1, Relaxed) + 1).is_multiple_of(self.failures_max) {
                     self.notify.notify_one();
                 }
@@ -104,7 +104,7 @@ impl EndpointStats {
         self.trial_permits.store(trials, Relaxed);
     }
 
-    /// Takes the permission to try a half-open circuit, if one is left.
+    /// Takes a permit for a trial request through a half-open circuit. Returns false if none is left.
     pub(crate) fn try_acquire_trial(&self) -> bool {
         self.trial_permits.fetch_update(Relaxed, Relaxed, |trials| trials.checked_sub(1)).is_ok()
     }
@@ -136,7 +136,7 @@ mod tests {
             (0, Outcome::Success, false),
             (0, Outcome::Failed, false),
             (1, Outcome::Failed, false),
-            // An endpoint that answers with an error is alive, and no outlier.
+            // An endpoint that responds with an error is alive, and not an outlier.
             (1, Outcome::Error, false),
             (0, Outcome::Failed, false),
             (1, Outcome::Failed, false),
@@ -162,7 +162,7 @@ mod tests {
         assert_eq!(record.totals(), (3, 2));
         assert!(!is_notified(&notify));
         record.report(0, Outcome::Success, true);
-        assert!(is_notified(&notify), "a trial is what the keeper waits for");
+        assert!(is_notified(&notify), "a trial request notifies the pool task");
         record.allow_trials(2);
         assert_eq!([0; 3].map(|_| record.try_acquire_trial()), [true, true, false]);
     }
@@ -172,7 +172,7 @@ mod tests {
         let mut pool = PoolConfig::default();
         assert!(
             EndpointStats::for_pool(&pool, 2, &Arc::default()).is_some(),
-            "outliers are watched unless switched off"
+            "outlier detection is on by default"
         );
         pool.outlier.consecutive_failures = 0;
         assert!(EndpointStats::for_pool(&pool, 2, &Arc::default()).is_none());

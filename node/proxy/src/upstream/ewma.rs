@@ -1,27 +1,26 @@
-//! Expected response time of an endpoint: an average that jumps to each peak and comes down slowly. Pure.
+//! Expected response time of an endpoint: a moving average that jumps to each peak and decays slowly. Pure.
 //!
-//! This is Finagle's "Peak EWMA" with a penalty for failures, because an endpoint that fails at once is not fast.
+//! This is Finagle's "Peak EWMA" with a penalty for failures, so that an endpoint that fails fast does not look fast.
 
 /// Time after which an old peak has lost 63 % of its weight if no new one has come, in milliseconds (Finagle's
 /// default).
 const DECAY_MILLIS: f64 = 10_000.0;
-/// Shortest response time that a failure counts as, in microseconds. It also counts as at least twice the expected
-/// time, so that it matters where every answer is slow.
+/// Minimum response time recorded for a failure, in microseconds. A failure also counts as at least twice the expected
+/// time, so that it is penalized even where every response is slow.
 const FAILURE_MICROS: f64 = 1e6;
-/// Longest response time that the doubling can lead to, in microseconds. Beyond it, an endpoint would need minutes to
-/// be trusted again.
+/// Cap on the doubled failure penalty, in microseconds. Above it, an endpoint would need minutes to receive traffic again.
 const FAILURE_MICROS_MAX: f64 = 60e6;
 
 /// The average response time of one endpoint.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Latency {
-    /// Average in microseconds; 0 before the first answer.
+    /// Average in microseconds; 0 before the first sample.
     micros: f64,
     updated_at_millis: u64,
 }
 
 impl Latency {
-    /// Adds an answer or a failure that took this long.
+    /// Records the duration of a response or failure.
     pub(crate) fn observe(&mut self, now_millis: u64, elapsed_micros: f64, is_failure: bool) {
         let expected = self.micros * self.decay_factor(now_millis);
         let sample = match is_failure {
@@ -39,13 +38,13 @@ impl Latency {
         self.updated_at_millis = now_millis;
     }
 
-    /// Returns the expected response time. An old peak fades even if nothing is asked, so that the endpoint gets its
-    /// next chance.
+    /// Returns the expected response time. A peak decays even without new requests, so that the endpoint is eventually
+    /// picked again.
     pub(crate) fn expected_micros(&self, now_millis: u64) -> Option<f64> {
         (self.micros > 0.0).then(|| self.micros * self.decay_factor(now_millis))
     }
 
-    /// Returns the share of the old average that still counts.
+    /// Returns the weight, from 0 to 1, that the stored average still has at this time.
     fn decay_factor(&self, now_millis: u64) -> f64 {
         #[expect(clippy::cast_precision_loss, reason = "an age is far below 2^52 ms")]
         let age = now_millis.saturating_sub(self.updated_at_millis) as f64;
@@ -82,11 +81,11 @@ mod tests {
     fn a_fast_failure_counts_as_a_slow_response() {
         check(&[(0, 100.0, true)], 1e6);
         check(&[(0, 100.0, false), (1, 100.0, true)], 1e6);
-        // With answers of three seconds, a failure counts as six.
+        // With responses of three seconds, a failure counts as six.
         check(&[(0, 3e6, false), (0, 100.0, true)], 6e6);
         check(&[(0, 100.0, true), (0, 100.0, true), (0, 100.0, true)], 4e6);
         check(&[(0, 100.0, true); 20], 60e6);
-        // A failure that really took long counts with its own time.
+        // A failure that took longer than the penalty counts with its actual duration.
         check(&[(0, 90e6, true)], 90e6);
     }
 

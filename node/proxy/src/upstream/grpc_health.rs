@@ -1,6 +1,6 @@
-//! Asks a gRPC server for its health once (grpc.health.v1).
+//! Client for a single gRPC health check (grpc.health.v1).
 //!
-//! This is used for health checks of endpoints, and by callers that have a connection of their own.
+//! It is used for health checks of endpoints, and by callers that have their own connection.
 
 use std::{future::poll_fn, pin::pin};
 
@@ -10,11 +10,11 @@ use http::{HeaderMap, Request, Response};
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// Largest answer to accept, in bytes; an honest one has seven.
+/// Maximum size of a response body, in bytes; a normal one has seven.
 const RESPONSE_BYTES_MAX: usize = 4 << 10;
 /// Size of the prefix of each message, in bytes: a flag for compression, and the length in four bytes.
 const PREFIX_BYTES: usize = 5;
-/// The gRPC status `NOT_FOUND`: the server knows no service of that name.
+/// The gRPC status `NOT_FOUND`: the server has no service of that name.
 const NOT_FOUND: &str = "5";
 const UNIMPLEMENTED: &str = "12";
 
@@ -30,8 +30,8 @@ struct HealthCheckResponse {
     status: i32,
 }
 
-/// Asks over a fresh connection whether `service` can serve; an empty name stands for the server as a whole. The error
-/// says in a few words of plain English why not. The caller must limit the time.
+/// Checks over a new connection whether `service` is serving; an empty name means the server as a whole. The error is a
+/// short human-readable reason. The caller must apply a timeout.
 pub async fn grpc_health<S>(stream: S, authority: &str, service: &str) -> Result<(), String>
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -39,8 +39,7 @@ where
     let (sender, connection) = client::handshake(stream).await.map_err(|err| describe_error(&err))?;
     let mut connection = pin!(connection);
     let mut response = pin!(send_check(sender, authority, service));
-    // The connection makes progress only while it is polled. If it ends first, the next poll of the answer notices
-    // that.
+    // The connection makes progress only while it is polled. If it ends first, the next poll of the response detects that.
     tokio::select! {
         response = &mut response => response,
         _ended = &mut connection => response.await,
@@ -57,7 +56,7 @@ async fn send_check(
         .header("te", "trailers")
         .header("user-agent", "flotilla-check")
         .body(())
-        .map_err(|err| format!("cannot ask for the health of `{authority}`: {err}"))?;
+        .map_err(|err| format!("failed to build the health check request for `{authority}`: {err}"))?;
     let mut sender = sender.ready().await.map_err(|err| describe_error(&err))?;
     let (response, mut send) = sender.send_request(request, false).map_err(|err| describe_error(&err))?;
     send.send_data(encode_request(service), true).map_err(|err| describe_error(&err))?;
@@ -78,15 +77,15 @@ fn encode_request(service: &str) -> Bytes {
 async fn check_response(response: Response<RecvStream>) -> Result<(), String> {
     let (head, mut body) = response.into_parts();
     if head.status != 200 {
-        return Err(format!("HTTP {}, and not a gRPC server", head.status.as_u16()));
+        return Err(format!("HTTP status {}: not a gRPC server", head.status.as_u16()));
     }
-    // An answer without a message has its gRPC status in the header fields.
+    // A trailers-only response carries its gRPC status in the headers.
     check_grpc_status(&head.headers)?;
     let mut message = BytesMut::new();
     while let Some(data) = poll_fn(|cx| body.poll_data(cx)).await {
         let data = data.map_err(|err| describe_error(&err))?;
         if message.len() + data.len() > RESPONSE_BYTES_MAX {
-            return Err("the answer is too long for one about health".to_owned());
+            return Err("gRPC health response is too large".to_owned());
         }
         // This fails only if the stream has ended.
         let _ended = body.flow_control().release_capacity(data.len());
@@ -95,8 +94,8 @@ async fn check_response(response: Response<RecvStream>) -> Result<(), String> {
     if let Some(trailers) = poll_fn(|cx| body.poll_trailers(cx)).await.map_err(|err| describe_error(&err))? {
         check_grpc_status(&trailers)?;
     }
-    let message = message.get(PREFIX_BYTES..).ok_or("the answer has no message")?;
-    match HealthCheckResponse::decode(message).map_err(|_| "the answer is not about health")?.status {
+    let message = message.get(PREFIX_BYTES..).ok_or("gRPC health response has no message")?;
+    match HealthCheckResponse::decode(message).map_err(|_| "invalid gRPC health response")?.status {
         0 => Err("gRPC health is UNKNOWN, expected SERVING".to_owned()),
         1 => Ok(()),
         2 => Err("gRPC health is NOT_SERVING, expected SERVING".to_owned()),
@@ -105,24 +104,22 @@ async fn check_response(response: Response<RecvStream>) -> Result<(), String> {
     }
 }
 
-/// Reads the gRPC status from `grpc-status`, if the field is there.
+/// Returns an error if the `grpc-status` header is present and not OK.
 fn check_grpc_status(headers: &HeaderMap) -> Result<(), String> {
     let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let detail = header("grpc-message").map(|text| format!(": {text}")).unwrap_or_default();
     match header("grpc-status") {
         None | Some("0") => Ok(()),
-        Some(NOT_FOUND) => Err(format!("the gRPC server does not know the service{detail}")),
-        Some(UNIMPLEMENTED) => {
-            Err(format!("the gRPC server does not tell its health (Unimplemented){detail}"))
-        }
+        Some(NOT_FOUND) => Err(format!("gRPC service not found{detail}")),
+        Some(UNIMPLEMENTED) => Err(format!("gRPC health service not available (Unimplemented){detail}")),
         Some(code) => Err(format!("gRPC status {code}{detail}")),
     }
 }
 
 fn describe_error(err: &h2::Error) -> String {
     match err.get_io() {
-        Some(_) if err.is_io() => "closed without an answer".to_owned(),
-        _ => format!("the answer is not gRPC: {err}"),
+        Some(_) if err.is_io() => "connection closed without a response".to_owned(),
+        _ => format!("invalid gRPC response: {err}"),
     }
 }
 
@@ -132,7 +129,7 @@ mod tests {
 
     use super::*;
 
-    /// Answer of the test server: a health status, a gRPC status, or only an HTTP status.
+    /// Response of the test server: a health status, a gRPC status, or only an HTTP status.
     enum MockResponse {
         Health(i32),
         /// A gRPC status without a message.
@@ -180,7 +177,7 @@ mod tests {
             }
         };
         connection.graceful_shutdown();
-        // An error is the end of the connection as well; it would be returned again and again.
+        // An error also ends the connection; it would be returned on every further call.
         while matches!(connection.accept().await, Some(Ok(_))) {}
         (path, request_body)
     }
@@ -201,10 +198,9 @@ mod tests {
         check("", MockResponse::Health(0), Err("gRPC health is UNKNOWN, expected SERVING")).await;
         check("", MockResponse::Health(2), Err("gRPC health is NOT_SERVING, expected SERVING")).await;
         check("x", MockResponse::Health(3), Err("gRPC health is SERVICE_UNKNOWN, expected SERVING")).await;
-        check("x", MockResponse::Grpc("5"), Err("the gRPC server does not know the service")).await;
-        check("", MockResponse::Grpc("12"), Err("the gRPC server does not tell its health (Unimplemented)"))
-            .await;
+        check("x", MockResponse::Grpc("5"), Err("gRPC service not found")).await;
+        check("", MockResponse::Grpc("12"), Err("gRPC health service not available (Unimplemented)")).await;
         check("", MockResponse::Grpc("14"), Err("gRPC status 14")).await;
-        check("", MockResponse::Http(404), Err("HTTP 404, and not a gRPC server")).await;
+        check("", MockResponse::Http(404), Err("HTTP status 404: not a gRPC server")).await;
     }
 }

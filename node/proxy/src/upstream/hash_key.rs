@@ -1,7 +1,7 @@
-//! Hashing of requests: the properties that can be hashed, and the hash function.
+//! Hash keys for consistent hashing: the request attributes that can be hashed, and the hash function.
 //!
-//! All nodes, of all versions, must send a client to the same target. So the hash function is written down here and not
-//! left to a library that may change it.
+//! All nodes, of all versions, must send a client to the same target. So the hash function is implemented here rather
+//! than taken from a library that may change it.
 
 use std::net::IpAddr;
 
@@ -30,7 +30,7 @@ pub(crate) fn hash_client_ip(address: IpAddr) -> u64 {
     }
 }
 
-/// Returns the value of a cookie in the fields of a request (RFC 6265 §5.4). The first cookie of that name counts.
+/// Returns the value of a cookie from a request's `Cookie` headers (RFC 6265 §5.4). The first cookie of that name wins.
 pub(crate) fn find_cookie<'a>(headers: impl Iterator<Item = &'a [u8]>, name: &str) -> Option<&'a [u8]> {
     let mut pairs = headers.flat_map(|header| header.split(|byte| *byte == b';'));
     pairs.find_map(|pair| {

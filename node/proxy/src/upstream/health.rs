@@ -1,17 +1,17 @@
 //! Decides when an endpoint counts as available, and when it is checked next.
 //!
-//! Pure: takes results, durations and random bits, and returns decisions. The checks themselves are in `probe`.
+//! Pure: takes results, durations and random bits, and returns decisions. The checks themselves are in `health_check`.
 
 use std::time::Duration;
 
 use super::weighted_index::scale;
 
-/// Results of the checks of one endpoint so far.
+/// The health state of one endpoint, derived from its health check results.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Health {
     /// Whether the endpoint is available; `None` until the first result.
     available: Option<bool>,
-    /// Number of results in a row that contradict `available`.
+    /// Number of consecutive results that contradict `available`.
     opposite_streak: u32,
     last_error: Option<String>,
 }
@@ -22,7 +22,7 @@ impl Health {
         Self { available: Some(true), ..Self::default() }
     }
 
-    /// Returns the state of an endpoint that is never used, and not checked either.
+    /// Returns the state of an endpoint that is excluded from both traffic and health checks.
     pub(super) fn excluded(reason: &str) -> Self {
         Self { available: Some(false), last_error: Some(reason.to_owned()), ..Self::default() }
     }
@@ -36,9 +36,9 @@ impl Health {
         self.last_error.as_deref()
     }
 
-    /// Adds the result of a check. `rise` passes in a row make an endpoint available again, `fall` failures in a row
-    /// take it out (0 counts as 1). The very first result decides alone, so that a new endpoint serves, or is known to
-    /// be down, at once. Returns whether anything changed that users see.
+    /// Records the result of a check. `rise` consecutive passes mark an endpoint up, and `fall` consecutive failures
+    /// mark it down (0 counts as 1). The first result applies immediately, so that a new endpoint serves traffic, or is
+    /// reported as down, without delay. Returns whether the user-visible status changed.
     pub(super) fn record(&mut self, result: Result<(), String>, rise: u32, fall: u32) -> bool {
         let before = (self.available, self.last_error.take());
         let passed = result.is_ok();
@@ -56,11 +56,11 @@ impl Health {
     }
 }
 
-/// Returns how long after one check the next one starts.
+/// Returns the delay between one health check and the next.
 ///
-/// All endpoints are checked at once when they appear, and when a node starts, all of them appear at once. So the first
-/// pause is a random part of the interval, which spreads the checks over it. After that, ±10 % keep them from coming
-/// together again, within a node and between nodes.
+/// An endpoint is checked as soon as it appears, and when a node starts, all endpoints appear at once. So the first
+/// delay is a random fraction of the interval, which spreads the checks over it. After that, ±10 % jitter keeps them
+/// from synchronizing again, within a node and between nodes.
 pub(super) fn next_check_delay(interval: Duration, is_first: bool, random: u64) -> Duration {
     let percent = if is_first { 10 + scale(random, 91) } else { 90 + scale(random, 21) };
     let percent = u32::try_from(percent).expect("at most 110");

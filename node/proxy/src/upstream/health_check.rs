@@ -1,6 +1,6 @@
 //! A single health check of one endpoint.
 //!
-//! A check knows nothing of earlier ones; `health` decides what a series of results means.
+//! A check is stateless; `health` derives the endpoint's state from a series of results.
 
 use std::{
     error::Error,
@@ -34,26 +34,26 @@ use crate::{
 };
 
 const USER_AGENT: &str = "flotilla-check";
-/// How long a host may take to say that nothing listens at a UDP port: more than a round trip to the next data centre.
+/// How long a UDP check waits for an ICMP port unreachable: more than a round trip to a nearby data centre.
 const PORT_UNREACHABLE_WAIT: Duration = Duration::from_millis(250);
-/// How much of the answer of a UDP target is looked at, in bytes.
+/// How much of a UDP target's response is searched, in bytes.
 const UDP_RESPONSE_BYTES_MAX: usize = 4_096;
 
-/// The endpoint to check, and how.
+/// The parameters of one health check: the endpoint, and how to check it.
 #[derive(Clone, Debug)]
 pub(super) struct Probe {
     pub(super) kind: CheckKind,
     pub(super) address: Address,
-    /// Host of the target as the user wrote it, for the `Host` field of a check that names none.
+    /// Host of the target as the user wrote it. It is the `Host` header unless the check configures one.
     pub(super) host: Arc<str>,
-    /// Longest time for the whole check: connecting, asking and the answer.
+    /// Timeout of the whole check: connect, request and response.
     pub(super) timeout: Duration,
     /// PROXY header that the endpoint expects at the beginning of every connection.
     pub(super) send_proxy: Option<ProxyVersion>,
     pub(super) transport: Option<Arc<UpstreamTransport>>,
 }
 
-/// Runs a check. The error says in a few words of plain English why the endpoint cannot serve.
+/// Runs a health check. The error is a short human-readable reason why the endpoint is unhealthy.
 pub(super) async fn run(probe: &Probe) -> Result<(), String> {
     match tokio::time::timeout(probe.timeout, run_without_timeout(probe)).await {
         Ok(result) => result,
@@ -66,7 +66,7 @@ async fn run_without_timeout(probe: &Probe) -> Result<(), String> {
         return Ok(());
     }
     if let CheckKind::Udp { send, expect } = &probe.kind {
-        let address = probe.address.inet().ok_or("a socket file is not reached by UDP")?;
+        let address = probe.address.inet().ok_or("UDP health checks are not supported for Unix sockets")?;
         return check_udp(address, send.as_bytes(), expect.as_bytes(), probe.timeout).await;
     }
     let stream = match &probe.address {
@@ -77,18 +77,18 @@ async fn run_without_timeout(probe: &Probe) -> Result<(), String> {
         Address::Unix(path) => dial_unix(path).await,
     };
     let stream = stream.map_err(|err| describe_io_error(&err))?;
-    // Checks go on for as long as the endpoint exists. A reset at the end leaves no TIME_WAIT on either side, where an
-    // orderly close would leave thousands. Nothing is lost: data still under way was only for the check.
+    // Checks repeat for as long as the endpoint exists. Closing with a reset leaves no TIME_WAIT socket on either side,
+    // where an orderly close would leave thousands. Nothing is lost: any data in flight was only for the check.
     stream.set_zero_linger().map_err(|err| describe_io_error(&err))?;
     if let Some(version) = probe.send_proxy {
         let header = proxy_protocol::write(version, None, &Tlvs::default());
-        // The header is a few bytes in an empty send buffer.
+        // The header is a few bytes and the send buffer is empty, so one write is enough.
         stream.writable().await.map_err(|err| describe_io_error(&err))?;
         stream.try_write(&header).map_err(|err| describe_io_error(&err))?;
     }
     match &probe.kind {
         CheckKind::None | CheckKind::Udp { .. } => Ok(()),
-        // An endpoint whose certificate is refused accepts connections, but can serve nothing.
+        // An endpoint whose certificate fails verification accepts connections but cannot serve traffic.
         CheckKind::Tcp => match tls_params(probe)? {
             None => Ok(()),
             Some(tls) => tls_handshake(tls, stream).await.map(drop),
@@ -112,8 +112,8 @@ async fn run_without_timeout(probe: &Probe) -> Result<(), String> {
     }
 }
 
-/// Sends a datagram, and waits for an answer that contains `expect`. If that is empty, silence is good as well: only a
-/// host that says that nothing listens at the port fails.
+/// Sends a datagram and waits for a response that contains `expect`. If `expect` is empty, no response also passes, and
+/// only an error such as ICMP port unreachable fails the check.
 async fn check_udp(
     address: SocketAddr,
     send: &[u8],
@@ -176,8 +176,8 @@ where
         .header(header::ACCEPT, "*/*")
         .header(header::CONNECTION, "close")
         .body(Empty::<Bytes>::new())
-        .map_err(|err| format!("cannot ask for `{path}` on `{host}`: {err}"))?;
-    // Only the status counts, and a response that traffic accepts must not fail the check.
+        .map_err(|err| format!("failed to build the request for `{path}` on `{host}`: {err}"))?;
+    // Only the status matters, and a response that the proxy accepts for traffic must not fail the check.
     let mut client = http1::Builder::new();
     client.max_headers(crate::http::head::response::HEADERS_MAX).ignore_invalid_headers_in_responses(true);
     let (mut sender, connection) =
@@ -192,8 +192,8 @@ where
     response.map(|response| response.status().as_u16()).map_err(|err| describe_http_error(&err))
 }
 
-/// Returns the host with its port, which is left out if it is the default port of the scheme (RFC 9110 §7.2). A socket
-/// file has no port.
+/// Returns the host with its port, which is omitted if it is the default port of the scheme (RFC 9110 §7.2). A Unix
+/// socket has no port.
 fn authority(Probe { address, host, .. }: &Probe) -> String {
     match address.inet().map(|address| address.port()) {
         None | Some(80) => host.to_string(),
@@ -203,10 +203,10 @@ fn authority(Probe { address, host, .. }: &Probe) -> String {
 
 fn describe_http_error(err: &hyper::Error) -> String {
     if err.is_parse() {
-        return "the answer is not HTTP/1.1".to_owned();
+        return "invalid HTTP/1.1 response".to_owned();
     }
     if err.is_incomplete_message() || err.is_canceled() {
-        return "closed without an answer".to_owned();
+        return "connection closed without a response".to_owned();
     }
     match err.source().and_then(|source| source.downcast_ref::<io::Error>()) {
         Some(err) => describe_io_error(err),
@@ -217,7 +217,7 @@ fn describe_http_error(err: &hyper::Error) -> String {
 /// Shortens an error, such as "Connection refused (os error 111)" to "connection refused".
 fn describe_io_error(err: &io::Error) -> String {
     match err.raw_os_error() {
-        // This error comes from a socket file.
+        // Only a Unix socket gives this error.
         Some(_) if err.kind() == io::ErrorKind::NotFound => "no such file".to_owned(),
         // The standard library calls every kind without a name "uncategorized error".
         Some(_) if !err.kind().to_string().starts_with("uncategorized") => err.kind().to_string(),
@@ -250,8 +250,8 @@ mod tests {
         }
     }
 
-    /// Checks a server that reads a request head, sends `answer`, and closes. Returns the result of the check and what
-    /// the server has read.
+    /// Checks a server that reads a request head, sends `response`, and closes. Returns the result of the check and the
+    /// request that the server read.
     async fn check(kind: CheckKind, response: &'static str) -> (Result<(), String>, String) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -292,7 +292,7 @@ mod tests {
             let probe = Probe { timeout: Duration::from_millis(300), ..probe(address, kind) };
             async move { run(&probe).await }
         };
-        assert_eq!(check("", "").await, Ok(()), "silence");
+        assert_eq!(check("", "").await, Ok(()), "no response");
         assert_eq!(check("ping", "").await, Ok(()));
         assert_eq!(check("ping", "in").await, Ok(()));
         assert_eq!(check("ping", "pong").await, Err("timed out after 300ms".to_owned()));
@@ -357,9 +357,9 @@ mod tests {
     #[tokio::test]
     async fn a_missing_or_invalid_response_gives_a_specific_error() {
         for (response, expected) in [
-            ("", "closed without an answer"),
-            ("HTTP/1.1 200 OK\r\nContent-Le", "closed without an answer"),
-            ("SSH-2.0-OpenSSH_9.2\r\n", "the answer is not HTTP/1.1"),
+            ("", "connection closed without a response"),
+            ("HTTP/1.1 200 OK\r\nContent-Le", "connection closed without a response"),
+            ("SSH-2.0-OpenSSH_9.2\r\n", "invalid HTTP/1.1 response"),
         ] {
             assert_eq!(
                 check(http("/", &[(200, 399)]), response).await.0,
@@ -392,7 +392,7 @@ mod tests {
         assert_eq!(run(&probe).await, Err("timed out after 50ms".to_owned()));
     }
 
-    /// Behaviour of a test server after it got the beginning of an HTTP/2 connection.
+    /// How the test server responds to the HTTP/2 connection preface.
     #[derive(Clone, Copy, Debug)]
     enum ServerBehavior {
         CloseBeforeRead,
@@ -405,7 +405,7 @@ mod tests {
     const SETTINGS: &[u8] = b"\0\0\0\x04\0\0\0\0\0";
     /// A GOAWAY frame without an error, before any stream.
     const GOAWAY: &[u8] = b"\0\0\0\x04\0\0\0\0\0\0\0\x08\x07\0\0\0\0\0\0\0\0\0\0\0\0\0";
-    /// The head of a response on stream 1: a status, with more to come.
+    /// A HEADERS frame on stream 1 with a status and without END_STREAM.
     const HEADERS: &[u8] = b"\0\0\0\x04\0\0\0\0\0\0\0\x01\x01\x04\0\0\0\x01\x88";
 
     async fn run_server(listener: TcpListener, behavior: ServerBehavior) {
@@ -427,7 +427,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_grpc_check_fails_in_time_against_any_misbehaving_server() {
-        const CLOSED: &str = "closed without an answer";
+        const CLOSED: &str = "connection closed without a response";
         const TIMED_OUT: &str = "timed out after 300ms";
         const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
         for (behavior, expected) in [
@@ -435,25 +435,25 @@ mod tests {
             (ServerBehavior::CloseAfterRead, CLOSED),
             (ServerBehavior::Write(b""), TIMED_OUT),
             (ServerBehavior::Write(SETTINGS), TIMED_OUT),
-            // These frames come too early, or have no end.
+            // These frames arrive too early, or never end the stream.
             (ServerBehavior::Write(HEADERS), ""),
             (ServerBehavior::WriteAndClose(SETTINGS), CLOSED),
             (ServerBehavior::WriteAndClose(HEADERS), ""),
-            (ServerBehavior::Write(GOAWAY), "the answer is not gRPC"),
-            (ServerBehavior::WriteAndClose(GOAWAY), "the answer is not gRPC"),
-            (ServerBehavior::Write(b"HTTP/1.1 400 Bad Request\r\n\r\n"), "the answer is not gRPC"),
-            (ServerBehavior::WriteAndClose(b"SSH-2.0-OpenSSH_9.2\r\n"), "the answer is not gRPC"),
+            (ServerBehavior::Write(GOAWAY), "invalid gRPC response"),
+            (ServerBehavior::WriteAndClose(GOAWAY), "invalid gRPC response"),
+            (ServerBehavior::Write(b"HTTP/1.1 400 Bad Request\r\n\r\n"), "invalid gRPC response"),
+            (ServerBehavior::WriteAndClose(b"SSH-2.0-OpenSSH_9.2\r\n"), "invalid gRPC response"),
         ] {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let kind = CheckKind::Grpc { service: String::new() };
             let mut probe = probe(listener.local_addr().unwrap(), kind);
-            // If the server says something, the check must not wait for its timeout.
+            // If the server closes or sends something invalid, the check must not wait for its timeout.
             probe.timeout =
                 if ["", TIMED_OUT].contains(&expected) { SHORT_TIMEOUT } else { Duration::from_secs(20) };
             let mut server = JoinSet::new();
             server.spawn(run_server(listener, behavior));
             let result = tokio::time::timeout(Duration::from_secs(10), run(&probe)).await;
-            let error = result.expect("a verdict in time").expect_err("it did not say that it serves");
+            let error = result.expect("the check finishes in time").expect_err("the server is not SERVING");
             assert!(error.starts_with(expected), "{behavior:?}: {error}");
             server.join_next().await.unwrap().unwrap();
         }
@@ -463,6 +463,6 @@ mod tests {
     async fn an_invalid_path_is_an_error_and_not_a_panic() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let result = run(&probe(listener.local_addr().unwrap(), http("/a b", &[]))).await;
-        assert!(result.unwrap_err().starts_with("cannot ask for `/a b`"));
+        assert!(result.unwrap_err().starts_with("failed to build the request for `/a b`"));
     }
 }

@@ -1,4 +1,4 @@
-//! Decides when an endpoint is ejected because sessions and requests fail there, and for how long. Pure.
+//! Outlier detection: decides when an endpoint is ejected after failed sessions and requests, and for how long. Pure.
 
 use std::time::Duration;
 
@@ -6,10 +6,10 @@ use tokio::time::Instant;
 
 use crate::config::OutlierConfig;
 
-/// Longest ejection, however often the endpoint was ejected before.
+/// Maximum ejection time, however often the endpoint was ejected before.
 const EJECTION_MAX: Duration = Duration::from_secs(300);
 
-/// Whether an endpoint is ejected, and how often in a row it was.
+/// The ejection state of an endpoint: whether it is ejected, and how many consecutive ejections it has had.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Ejection {
     until: Option<Instant>,
@@ -26,8 +26,8 @@ impl Ejection {
         self.until
     }
 
-    /// Ejects the endpoint, each time in a row for longer. Good service is rewarded: for each time that the endpoint
-    /// has served for as long as the shortest ejection, one step is taken back.
+    /// Ejects the endpoint for the base ejection time multiplied by its ejection count. The count decreases by one for
+    /// each base ejection time that the endpoint has served since it was last restored.
     pub(super) fn eject(&mut self, config: &OutlierConfig, now: Instant) {
         let served = self.restored_at.map_or(Duration::ZERO, |since| now - since);
         let decay = served.as_millis() / config.ejection.as_millis().max(1);
@@ -37,7 +37,7 @@ impl Ejection {
         self.until = Some(now + config.ejection.saturating_mul(self.count).min(longest));
     }
 
-    /// Ends the ejection if its time is over. Returns whether the endpoint has just come back.
+    /// Ends the ejection if it has expired. Returns whether this call restored the endpoint.
     pub(super) fn restore_if_expired(&mut self, now: Instant) -> bool {
         let is_expired = self.until.is_some_and(|until| until <= now);
         if is_expired {
@@ -48,7 +48,7 @@ impl Ejection {
     }
 }
 
-/// Whether one more of `all` endpoints may be ejected: never more than the configured share, and never the last one.
+/// Whether one more of `total` endpoints may be ejected: never more than the configured percentage, and never the last one.
 pub(super) fn may_eject(ejected: usize, total: usize, config: &OutlierConfig) -> bool {
     ejected + 1 < total && (ejected + 1) * 100 <= total * config.max_ejected as usize
 }

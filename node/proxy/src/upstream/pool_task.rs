@@ -1,7 +1,7 @@
-//! The task behind one pool: follows its names, checks its endpoints, and publishes those that may be chosen.
+//! The task of one pool: watches its DNS names, health-checks its endpoints, and publishes the set that workers pick from.
 //!
-//! There is one task for the whole pool, whatever its size. It waits for the next answer, result or due check,
-//! processes it, and publishes. `resolve` decides what an answer means, `health` what a result means.
+//! There is one task per pool, whatever its size. It waits for the next DNS update, check result or timer, processes
+//! it, and publishes. `resolve` interprets DNS answers, and `health` interprets check results.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
@@ -38,14 +38,14 @@ use crate::{
     tls::upstream::UpstreamTransport,
 };
 
-/// Largest number of checks of one pool at the same time. Further ones start when one of these has ended.
+/// Maximum number of concurrent health checks per pool. Further checks start when a running one finishes.
 const CHECKS_PER_UPSTREAM_MAX: usize = 64;
-/// Why an endpoint that is a port of its own app gets nothing.
-const LOOP_REASON: &str = "it is a port of the app itself, so sessions would go in circles";
+/// Why an endpoint that is one of its own app's listeners gets no traffic.
+const LOOP_REASON: &str = "the address is a port of the app itself, which would cause a forwarding loop";
 /// Why an endpoint outside the networks of the app's group gets no traffic and no checks.
 const DENIED_REASON: &str = "the address is outside the target networks that are granted to the app";
-/// Permits for the checks of the process at the same time: the start of a node with 10,000 apps must not use up the
-/// file descriptors. Further checks wait here, before their timeout starts to count.
+/// Limits the concurrent health checks of the process, so that starting a node with 10,000 apps does not exhaust the
+/// file descriptors. Further checks wait here, before their timeout starts.
 static CHECK_PERMITS: Semaphore = Semaphore::const_new(512);
 
 pub(super) struct PoolTask {
@@ -54,13 +54,13 @@ pub(super) struct PoolTask {
     pool: String,
     mode: ResolveMode,
     check: CheckConfig,
-    /// PROXY header for health checks, which begin like every other connection.
+    /// PROXY protocol version for health checks, which send the header like every other upstream connection.
     send_proxy: Option<ProxyVersion>,
     config: PoolConfig,
     layout: Option<Layout>,
     transport: Option<Arc<UpstreamTransport>>,
     workers: usize,
-    /// Raised by workers when an endpoint has failed too often.
+    /// Notified by workers when an endpoint reaches its consecutive failure limit or a trial request finishes.
     outcome_notify: Arc<Notify>,
     /// Number of endpoints that are ejected.
     ejected: usize,
@@ -69,17 +69,17 @@ pub(super) struct PoolTask {
     endpoints: BTreeMap<Address, EndpointState>,
     /// When each endpoint is to be checked next. Every endpoint with checks is either here or in `checking`.
     due: BTreeSet<(Instant, Address)>,
-    /// Endpoints whose check is running. An endpoint may leave and come back in the meantime; it is still checked only
-    /// once.
+    /// Endpoints whose health check is running. An endpoint that is removed and re-added in the meantime does not get a
+    /// second, concurrent check.
     checking: HashSet<Address>,
     random: RandomState,
-    /// The selection that workers choose from now.
+    /// The selection that workers currently pick from.
     published: Option<Selection>,
-    /// Weights that replace those of the configuration.
+    /// Weight overrides, which replace the configured weights.
     weights: Arc<Weights>,
-    /// What happened to endpoints since the last change was announced, for the log of the app.
+    /// Messages about endpoint state changes since the last notification, for the app's log.
     log_messages: Vec<String>,
-    /// The resolver whose tasks deliver the names.
+    /// Keeps the resolver alive, whose tasks publish the addresses of the targets.
     _resolver: Option<Arc<Resolver>>,
 }
 
@@ -91,17 +91,17 @@ struct Target {
     weight: u32,
     is_backup: bool,
     is_local_zone: bool,
-    /// Answers for the name of the target; `None` for an address.
+    /// Resolver updates for the name of the target; `None` for a literal address.
     name_state: Option<watch::Receiver<NameState>>,
     resolution: Resolution,
     addresses: Vec<TargetAddress>,
 }
 
-/// One address of a target, and its role there.
+/// One address of a target, with its SRV priority, family preference and weight.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct TargetAddress {
     address: Address,
-    /// Number of the host within the target.
+    /// Index of the host within the target.
     host: u16,
     /// Priority of the SRV record. Only the lowest one with an endpoint that can serve is used.
     priority: u16,
@@ -109,7 +109,7 @@ struct TargetAddress {
     weight: u32,
 }
 
-/// The role of an address's family for its host.
+/// The preference of an address's IP family among the addresses of its host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum FamilyPreference {
     /// The host has addresses of this family only.
@@ -118,31 +118,31 @@ enum FamilyPreference {
     Equal,
     /// The host has both families, and this one is preferred.
     Preferred,
-    /// The host has both families, and this one waits until no endpoint of the other can serve.
+    /// The host has both families, and this one is used only if no endpoint of the other is available.
     Fallback,
 }
 
 /// One endpoint, with its health and the reasons why it may get no traffic.
 struct EndpointState {
     health: Health,
-    /// Whether the endpoint is a port of the app itself.
+    /// Whether the endpoint is one of the app's own listeners, which would cause a forwarding loop.
     is_loop: bool,
     /// Whether the app may not connect to the endpoint.
     is_denied: bool,
-    /// Since when the endpoint may take traffic; `None` = since the beginning, so that it does not start slowly.
+    /// When the endpoint's slow start began; `None` if it was present from the start or has reached its full weight.
     slow_start_since: Option<Instant>,
     /// Host of the first target that has this address.
     host: Arc<str>,
     target: Arc<str>,
     stats: Option<Arc<EndpointStats>>,
-    /// The end of the sessions that begin now; `None`: they outlast the health of the endpoint.
+    /// Cancelled when the endpoint is marked down, to close its sessions; `None` if sessions stay open then.
     session_token: Option<Arc<CancellationToken>>,
     ejection: Ejection,
     circuit: Circuit,
 }
 
 impl PoolTask {
-    /// Makes a keeper and publishes everything that is known without waiting.
+    /// Creates the task state and publishes the endpoints that need no DNS lookup or health check.
     pub(super) fn new(
         upstream: Arc<Upstream>,
         PoolContext { app, pool, zone, workers }: PoolContext<'_>,
@@ -187,7 +187,7 @@ impl PoolTask {
         task
     }
 
-    /// Whether nothing can ever change, so that no task is needed.
+    /// Whether the endpoint set can never change, so that no task needs to be spawned.
     pub(super) fn is_static(&self) -> bool {
         let outlier = &self.config.outlier;
         let may_eject =
@@ -217,7 +217,7 @@ impl PoolTask {
             let due =
                 due.into_iter().chain(self.next_slow_start_step()).chain(self.next_evaluation_at()).min();
             let timer = async { tokio::time::sleep_until(due.unwrap_or_else(Instant::now)).await };
-            // All arms are cancel-safe: a token, two sets that keep what is unfinished, notifications and a timer.
+            // All arms are cancel-safe: a token, two sets that keep their pending futures, notifications and a timer.
             let has_changed = tokio::select! {
                 () = stop.cancelled() => return,
                 Some((name, target)) = name_updates.next() => {
@@ -228,7 +228,7 @@ impl PoolTask {
                 }
                 Some((address, result)) = checks.next() => {
                     let mut has_changed = self.record_check(address, result);
-                    // Results that arrive together are published once and not one by one.
+                    // Results that arrive together are published in one batch.
                     while let Some(Some((address, result))) = checks.next().now_or_never() {
                         has_changed |= self.record_check(address, result);
                     }
@@ -239,7 +239,7 @@ impl PoolTask {
                     self.apply_weights();
                     true
                 }
-                // The timer is for a check, which changes nothing yet, a step of a slow start, or the end of an
+                // The timer fires for a due check (which changes nothing yet), a slow start step, or the end of an
                 // ejection.
                 () = timer, if due.is_some() => self.evaluate_outcomes() | self.is_in_slow_start(),
             };
@@ -250,13 +250,13 @@ impl PoolTask {
         }
     }
 
-    /// Takes over the weights that people have set.
+    /// Applies the weight overrides that operators have set.
     fn apply_weights(&mut self) {
         self.weights = self.upstream.weights.load_full();
         for (target, config) in self.targets.iter_mut().zip(&self.config.targets) {
             target.weight = self.weights.get(&config.address).copied().unwrap_or(config.weight);
             match &target.name_state {
-                // The shares of a service's records follow from the weight of the target.
+                // The weights of SRV records are scaled by the weight of the target.
                 Some(_) => target.update_addresses(self.mode),
                 None => target
                     .addresses
@@ -267,10 +267,10 @@ impl PoolTask {
         self.reconcile();
     }
 
-    /// Returns the weight of an address: its own if one was set, else its share of the weight of the target.
+    /// Returns the weight of an address: its override if one is set, otherwise its share of the target's weight.
     fn weight(&self, target_address: &TargetAddress) -> u32 {
         if !self.upstream.listen_addresses().is_empty() && self.endpoints[&target_address.address].is_loop {
-            // Otherwise it would be used once no endpoint is any better.
+            // Otherwise panic mode would send traffic to it.
             return 0;
         }
         let address_override = || self.weights.get(&target_address.address.to_string()).copied();
@@ -281,7 +281,7 @@ impl PoolTask {
         }
     }
 
-    /// Updates the endpoints to the current addresses of the targets. Endpoints that stay keep their health.
+    /// Syncs the endpoints with the current addresses of the targets. Endpoints that remain keep their health state.
     fn reconcile(&mut self) {
         let mut before = std::mem::take(&mut self.endpoints);
         let is_checked = self.has_health_checks();
@@ -334,7 +334,8 @@ impl PoolTask {
         self.due.first().filter(|(at, _)| *at <= Instant::now())?;
         let (_, address) = self.due.pop_first()?;
         self.checking.insert(address.clone());
-        let endpoint_state = self.endpoints.get(&address).expect("whoever is due is a member");
+        let endpoint_state =
+            self.endpoints.get(&address).expect("every address with a due check is an endpoint");
         let CheckConfig { kind, port, timeout, .. } = &self.check;
         let probed = match &address {
             Address::Inet(of) => SocketAddr::new(of.ip(), port.unwrap_or(of.port())).into(),
@@ -354,7 +355,7 @@ impl PoolTask {
         ))
     }
 
-    /// Returns when to look at the counts of the workers, if none raises the alarm before.
+    /// Returns when ejections and circuit breakers must next be evaluated, unless a worker notifies the task earlier.
     fn next_evaluation_at(&self) -> Option<Instant> {
         if self.ejected == 0 && self.config.breaker.is_none() {
             return None;
@@ -371,8 +372,8 @@ impl PoolTask {
             .min()
     }
 
-    /// Ejects endpoints that fail, takes back those whose time is over, and updates the circuits. Returns whether
-    /// anything changed.
+    /// Ejects failing endpoints, restores those whose ejection has expired, and updates the circuit breakers. Returns
+    /// whether anything changed.
     fn evaluate_outcomes(&mut self) -> bool {
         let (app, pool, now, all) = (&self.app, &self.pool, Instant::now(), self.endpoints.len());
         let mut usable = self.endpoints.values().filter(|endpoint_state| endpoint_state.is_usable()).count();
@@ -386,8 +387,8 @@ impl PoolTask {
                 self.ejected -= 1;
                 usable += usize::from(endpoint_state.is_usable());
                 has_changed = true;
-                info!(%app, pool, %address, "endpoint may serve again");
-                log_messages.push(format!("target {address} may serve again"));
+                info!(%app, pool, %address, "endpoint no longer ejected");
+                log_messages.push(format!("target {address} no longer ejected"));
             }
             let outlier = &self.config.outlier;
             if stats.has_reached_failure_limit()
@@ -400,9 +401,9 @@ impl PoolTask {
                 self.ejected += 1;
                 has_changed = true;
                 metrics::target_ejected(app, &endpoint_state.target);
-                warn!(%app, pool, %address, failures = outlier.consecutive_failures, "endpoint taken out");
+                warn!(%app, pool, %address, failures = outlier.consecutive_failures, "endpoint ejected");
                 log_messages.push(format!(
-                    "target {address} taken out: {} failures in a row",
+                    "target {address} ejected after {} consecutive failures",
                     outlier.consecutive_failures
                 ));
             }
@@ -411,13 +412,13 @@ impl PoolTask {
                 Transition::None => continue,
                 Transition::Opened => {
                     warn!(%app, pool, %address, "circuit open: too many errors");
-                    log_messages.push(format!("target {address} gets nothing for a while: too many errors"));
+                    log_messages.push(format!("circuit open for target {address}: too many errors"));
                 }
                 Transition::HalfOpened => stats.allow_trials(breaker::TRIAL_REQUESTS),
                 Transition::Closed => {
                     endpoint_state.slow_start_since = Some(now);
                     info!(%app, pool, %address, "circuit closed again");
-                    log_messages.push(format!("target {address} has few errors again"));
+                    log_messages.push(format!("circuit closed again for target {address}"));
                 }
             }
             has_changed = true;
@@ -430,11 +431,11 @@ impl PoolTask {
         has_changed
     }
 
-    /// Records the result of a check. Returns whether anything changed that users see.
+    /// Records the result of a health check. Returns whether the user-visible status changed.
     fn record_check(&mut self, address: Address, result: Result<(), String>) -> bool {
         self.checking.remove(&address);
         metrics::target_checked(&self.app, result.is_ok());
-        // The endpoint may have left, or been denied, while its check was running.
+        // The endpoint may have been removed or denied while its check was running.
         let Some(EndpointState { health, slow_start_since, session_token, is_denied: false, .. }) =
             self.endpoints.get_mut(&address)
         else {
@@ -447,7 +448,7 @@ impl PoolTask {
             *slow_start_since = Some(now);
             if let Some(session_token) = session_token.as_mut().filter(|_| health.available() == Some(false))
             {
-                // Sessions that begin there all the same, because no endpoint is any better, live until the next time.
+                // Sessions that still start there, in panic mode, get a new token and live until it is next marked down.
                 std::mem::take(session_token).cancel();
             }
         }
@@ -473,14 +474,14 @@ impl PoolTask {
         has_changed
     }
 
-    /// Whether an endpoint gets less than its share because it is new.
+    /// Whether any endpoint is in slow start and so gets less than its full weight.
     fn is_in_slow_start(&self) -> bool {
         !self.config.balance.slow_start.is_zero()
             && self.endpoints.values().any(|endpoint_state| endpoint_state.slow_start_since.is_some())
     }
 
-    /// Returns when the next slowly starting endpoint gets another tenth of its share. Forgets the start of those that
-    /// have all of it.
+    /// Returns when the next endpoint in slow start gains another tenth of its weight. Ends the slow start of endpoints
+    /// that have reached their full weight.
     fn next_slow_start_step(&mut self) -> Option<Instant> {
         let slow_start = self.config.balance.slow_start;
         if slow_start.is_zero() {
@@ -510,7 +511,7 @@ impl PoolTask {
         if !is_same_set {
             if selection.is_panic && !self.published.as_ref().is_some_and(|before| before.is_panic) {
                 let (app, pool) = (&self.app, &self.pool);
-                warn!(%app, pool, "too few endpoints are fit: all of them are used");
+                warn!(%app, pool, "too few healthy endpoints: entering panic mode and using all endpoints");
             }
             let mut set = EndpointSet::from_selection(endpoints, selection.clone());
             if let Some(layout) = &self.layout {
@@ -536,7 +537,7 @@ impl PoolTask {
         self.check.kind != CheckKind::None
     }
 
-    /// Returns every endpoint once, and the selection of those that may be chosen now.
+    /// Returns all endpoints without duplicates, and the selection of those that may be picked now.
     fn select_endpoints(&self) -> (Vec<Endpoint>, Selection) {
         let now = Instant::now();
         let mut seen = HashSet::new();
@@ -575,8 +576,7 @@ impl PoolTask {
         (endpoints, select::select(&candidates, self.config.balance.panic_threshold))
     }
 
-    /// Returns the lowest priority with an endpoint that can serve; the endpoints of higher ones wait until all of
-    /// those are gone.
+    /// Returns the lowest SRV priority that has an available endpoint. Endpoints with higher priority values are backups.
     fn lowest_priority(&self, target: &Target) -> u16 {
         let lowest_available = target
             .addresses
@@ -589,8 +589,8 @@ impl PoolTask {
             .unwrap_or(0)
     }
 
-    /// Returns the hosts that are used by their preferred family, because one of its endpoints can serve or none of
-    /// either family can.
+    /// Returns the hosts that use their preferred address family, because it has an available endpoint or neither
+    /// family has one.
     fn hosts_on_preferred_family(&self, target: &Target) -> HashSet<u16> {
         if target.addresses.iter().all(|target_address| target_address.family != FamilyPreference::Fallback) {
             return HashSet::new();
@@ -609,7 +609,7 @@ impl PoolTask {
 
     fn is_available(&self, target_address: &TargetAddress) -> bool {
         let endpoint_state = &self.endpoints[&target_address.address];
-        // One that people have taken out does not hold back those that come after it.
+        // An endpoint that an operator has drained must not keep lower-ranked endpoints from being used.
         let is_drained = !self.weights.is_empty() && self.weight(target_address) == 0;
         !is_drained
             && endpoint_state.health.available() == Some(true)
@@ -617,7 +617,7 @@ impl PoolTask {
             && !endpoint_state.circuit.state.is_open()
     }
 
-    /// Returns how many tenths of its share an endpoint gets.
+    /// Returns how many tenths of its weight an endpoint gets during slow start.
     fn slow_start_tenths(&self, endpoint_state: &EndpointState, now: Instant) -> u32 {
         let slow_start = self.config.balance.slow_start;
         match endpoint_state.slow_start_since {
@@ -678,18 +678,18 @@ impl Target {
             is_local_zone: zone.is_none_or(|zone| config.zone.as_deref() == Some(zone)),
             name_state: None,
             resolution: Resolution::Failed(
-                "neither `host:port`, `unix:/path` nor `srv:_service._proto.name`".to_owned(),
+                "invalid target: expected `host:port`, `unix:/path` or `srv:_service._proto.name`".to_owned(),
             ),
             addresses: Vec::new(),
         };
         if discovery::parse_target(&config.address).is_some() {
-            // What answers there is not called by a name, unless the check names one.
+            // Discovered endpoints have no host name, so health checks use `localhost` unless they configure a host.
             target.host = "localhost".into();
             target.name_state = Some(watch(&config.address, QueryKind::Source));
             return target;
         }
         if let Some(service) = config.address.strip_prefix("srv:") {
-            // Checks use the domain behind the labels of service and protocol as their host.
+            // Health checks use the domain after the service and protocol labels as their host.
             let mut labels = service.splitn(3, '.');
             if let (Some(_), Some(_), Some(domain)) = (labels.next(), labels.next(), labels.next()) {
                 target.host = domain.into();
@@ -698,7 +698,7 @@ impl Target {
             return target;
         }
         if address::is_unix_socket(&config.address) {
-            // A server that is reached by a socket file is called `localhost`, unless the check names another host.
+            // Health checks of a Unix socket use the host `localhost` unless they configure another one.
             target.host = "localhost".into();
             if let Some(address) = Address::parse_unix(&config.address) {
                 target.resolution = Resolution::Resolved;
@@ -718,7 +718,7 @@ impl Target {
         target
     }
 
-    /// Takes over the current answer for the target's name.
+    /// Updates the target's addresses from the latest resolver state of its name.
     fn update_addresses(&mut self, mode: ResolveMode) {
         let Some(name) = &mut self.name_state else { return };
         let state = name.borrow_and_update();
@@ -731,21 +731,22 @@ impl Target {
 }
 
 impl TargetAddress {
-    /// Makes the only address of a target.
+    /// Creates the entry for a target that has a single, literal address.
     fn single(address: Address, weight: u32) -> TargetAddress {
         TargetAddress { address, host: 0, priority: 0, family: FamilyPreference::SingleStack, weight }
     }
 }
 
-/// Returns the addresses of a target with their roles, ordered by address.
+/// Returns the addresses of a target with their priority, family preference and weight, ordered by address.
 ///
-/// A host with addresses of both families is taken for one that can be reached in two ways: IPv6 is preferred, as RFC
-/// 6724 §2.1 orders them, and IPv4 waits like a backup. If there are fewer IPv6 than IPv4 addresses, some of the
-/// machines seem to have only IPv4, and all addresses share the traffic: otherwise the first IPv6 record of a host
-/// would draw all of it. [`crate::upstream::connect()`] describes how connecting goes from one family to the other.
+/// A host with addresses of both families is treated as one dual-stack host: IPv6 is preferred, as in RFC 6724 §2.1,
+/// and IPv4 is a backup. If there are fewer IPv6 than IPv4 addresses, some of the machines are probably IPv4-only, and
+/// all addresses share the traffic; otherwise a host's first AAAA record would receive all of it.
+/// [`crate::upstream::connect()`] describes how connecting falls back from one family to the other.
 ///
-/// For a service, the heaviest record of each priority gets the weight of the target, and the others as much less as
-/// their records say. A record of weight 0 gets next to nothing, as RFC 2782 says, unless all of them have that weight.
+/// For SRV records, the record with the highest weight in each priority gets the weight of the target, and the others
+/// are scaled in proportion. A record of weight 0 gets minimal traffic, as RFC 2782 specifies, unless all records have
+/// weight 0.
 fn target_addresses(resolved: &[ResolvedAddress], port: u16, weight: u32) -> Vec<TargetAddress> {
     let services = || resolved.iter().filter_map(|resolved| resolved.service);
     let max_weight = |priority: u16| {
@@ -782,19 +783,19 @@ fn target_addresses(resolved: &[ResolvedAddress], port: u16, weight: u32) -> Vec
     addresses
 }
 
-/// Waits for the next answer for one name.
+/// Waits for the next resolver update of one name.
 async fn next_name_update(
     mut name: watch::Receiver<NameState>,
     target: usize,
 ) -> (watch::Receiver<NameState>, usize) {
     name.changed()
         .await
-        .expect("the resolver, which the keeper holds, feeds the name while it is listened to");
+        .expect("the pool task holds the resolver, which keeps the sender while there are receivers");
     (name, target)
 }
 
-/// Prepares the connections of health checks. They use HTTP/1.1, or HTTP/2 for gRPC servers, inside TLS if the pool
-/// uses it. A check that only connects names no protocol, as the server might not know it. Errors in the files were
+/// Builds the transport for health checks. They use HTTP/1.1, or HTTP/2 for gRPC servers, over TLS if the pool uses it.
+/// A connect-only check offers no ALPN protocol, as the server might not support it. Errors in the TLS files were
 /// already reported when the generation was prepared.
 pub(super) fn health_check_transport(config: &PoolConfig) -> Option<Arc<UpstreamTransport>> {
     let (protocol, is_http) = match config.check.kind {
@@ -807,6 +808,6 @@ pub(super) fn health_check_transport(config: &PoolConfig) -> Option<Arc<Upstream
 }
 
 async fn run_check(address: Address, probe: Probe) -> (Address, Result<(), String>) {
-    let _permit = CHECK_PERMITS.acquire().await.expect("nobody closes it");
+    let _permit = CHECK_PERMITS.acquire().await.expect("the semaphore is never closed");
     (address, health_check::run(&probe).await)
 }

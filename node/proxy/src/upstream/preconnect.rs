@@ -1,9 +1,9 @@
-//! Opens connections to endpoints in advance, so that the first byte of a request waits for no handshake.
+//! Preconnects to endpoints, so that a request does not have to wait for a handshake.
 //!
-//! This goes on for as long as a pool runs, from the preparation of its first generation until the last one has
-//! released its ports. Each worker looks at every endpoint that may be chosen and opens the connections that are
-//! missing there: at the beginning, after requests have taken some, and before the oldest would be idle for too long.
-//! [`crate::upstream::conn_pool`] manages the idle connections after that.
+//! This runs for the lifetime of a pool, from the preparation of its first generation until the last one has released
+//! its ports. Each worker checks every available endpoint and opens the missing connections: at startup, after requests
+//! have checked some out, and before the oldest would reach its idle timeout. [`crate::upstream::conn_pool`] manages
+//! the idle connections after that.
 
 use std::{
     cell::RefCell,
@@ -21,13 +21,12 @@ use crate::{
     worker::Worker,
 };
 
-/// Largest number of connections that one worker opens at the same time. Further ones are opened in the next round of
-/// upkeep.
+/// Maximum number of concurrent preconnects per worker. Further connections are opened in the next maintenance pass.
 const CONCURRENT_PRECONNECTS_MAX: usize = 64;
-/// How long opening one connection may take, TLS handshake included.
+/// Timeout of one preconnect, including the TLS handshake.
 const PRECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The pools whose connections one worker opens in advance.
+/// Opens connections in advance for the registered pools, on one worker.
 #[derive(Default)]
 pub(crate) struct Preconnector {
     pools: RefCell<Vec<PreconnectPool>>,
@@ -47,7 +46,7 @@ impl Preconnector {
         self.pools.borrow_mut().push(PreconnectPool { running, set: Arc::default(), endpoints: Vec::new() });
     }
 
-    /// Opens the connections that are missing.
+    /// Starts a preconnect for each connection that an endpoint lacks.
     pub(crate) fn replenish(&self, worker: &Rc<Worker>) {
         let mut tasks = self.tasks.borrow_mut();
         while tasks.try_join_next().is_some() {}
@@ -66,7 +65,7 @@ impl Preconnector {
 }
 
 impl PreconnectPool {
-    /// Updates the endpoints. Returns false if the pool does not run any more.
+    /// Updates the endpoints. Returns false if the pool has stopped.
     fn refresh(&mut self, worker: &Worker) -> bool {
         let Some(running) = self.running.upgrade() else { return false };
         let set = running.upstream.set().load_full();

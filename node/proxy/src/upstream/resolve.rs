@@ -1,9 +1,9 @@
-//! Resolves names to addresses, and decides how long an answer is used.
+//! Resolves names to addresses, and decides how long a DNS answer is cached.
 //!
-//! One task looks after each distinct name, however many apps use it. It asks again before the answer expires, keeps
-//! the last good answer while the name cannot be resolved, and ends when nothing uses the name any more. [`CacheEntry`],
-//! which is pure, decides what to publish and when to ask again. The only ports and weights known here are those of SRV
-//! records (RFC 2782); health is not known at all.
+//! One task refreshes each distinct name, however many apps use it. It queries again before the answer expires, serves
+//! the last good answer while the name cannot be resolved, and exits when the name is no longer used. [`CacheEntry`],
+//! which is pure, decides what to publish and when to query again. This module handles ports and weights only for SRV
+//! records (RFC 2782), and does not handle health.
 
 use std::{
     collections::HashMap,
@@ -40,18 +40,17 @@ mod resolv_conf;
 pub(crate) use dial::connect_within;
 pub use dial::{connect, connect_from};
 
-/// Shortest time for which an answer is used. A record may say 0, and so may `min_ttl`; this prevents a busy loop.
+/// Minimum time for which an answer is cached. Both a record's TTL and `min_ttl` may be 0; this prevents a busy loop.
 const TTL_FLOOR: Duration = Duration::from_millis(100);
-/// Pause after the first failed lookup; doubled for each further failure in a row.
+/// Backoff after the first failed lookup; doubled for each further consecutive failure.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
-/// Longest pause while no name server answers at all: the network may come up any moment, and asking costs nothing.
+/// Maximum backoff while no DNS server responds at all: the network may come up at any moment, and queries are cheap.
 const NO_RESPONSE_BACKOFF_MAX: Duration = Duration::from_secs(2);
-/// Longest time for a whole lookup. Servers and searches have timeouts and attempts of their own; this limits their
-/// sum.
+/// Timeout of a whole lookup. It bounds the sum of the timeouts of all servers, attempts and search domains.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The name to resolve, with the settings for it. Apps that ask the same question share one task and its lookups.
+/// A name to resolve, with its resolver settings. Apps with equal queries share one task and its lookups.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Query {
     pub(super) host: Arc<str>,
@@ -62,14 +61,14 @@ pub(super) struct Query {
     pub(super) stale: Duration,
 }
 
-/// The kind of a name.
+/// How a name is resolved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum QueryKind {
-    /// A host that has addresses.
+    /// A host name with A or AAAA records.
     Host,
-    /// A service, whose SRV records name hosts that have addresses.
+    /// A service name, whose SRV records point to host names.
     Srv,
-    /// A target of a source that the embedding program has, as it is written.
+    /// A whole target string, resolved by a discovery source that the embedding program has registered.
     Source,
 }
 
@@ -80,12 +79,12 @@ impl Query {
     }
 }
 
-/// One address that a name stands for.
+/// One address that a name resolves to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ResolvedAddress {
     pub(super) ip: IpAddr,
-    /// Number of the host that the address belongs to. Each record of a service is a host of its own; all addresses of
-    /// a plain name have the same host.
+    /// Index of the host that the address belongs to. Each SRV record is a separate host; all addresses of a plain host
+    /// name have the same index.
     pub(super) host: u16,
     pub(super) service: Option<SrvData>,
 }
@@ -105,7 +104,7 @@ impl From<IpAddr> for ResolvedAddress {
     }
 }
 
-/// The current state of a name.
+/// The current resolution state of a name, as published to its subscribers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct NameState {
     pub(super) resolution: Resolution,
@@ -115,7 +114,7 @@ pub(super) struct NameState {
 }
 
 impl NameState {
-    /// Tells those who asked, if it is new.
+    /// Publishes this state. Subscribers are notified only if it has changed.
     pub(super) fn publish(self, sender: &watch::Sender<NameState>) {
         sender.send_if_modified(|current| {
             let is_new = *current != self;
@@ -129,9 +128,9 @@ impl NameState {
     }
 }
 
-/// Chooses the addresses of an answer that are used. `First` uses a single host, with one address of each family if it
-/// has both, so that one can stand in for the other. Name servers rotate their answers, so the current addresses are
-/// kept for as long as they are part of the answer.
+/// Selects which addresses of an answer to use. `First` uses a single host, with one address of each family if it has
+/// both, so that one is a fallback for the other. DNS servers rotate their answers, so the current addresses are kept
+/// for as long as they are part of the answer.
 pub(super) fn select_addresses(
     mode: ResolveMode,
     answer: &[ResolvedAddress],
@@ -154,10 +153,10 @@ pub(super) fn select_addresses(
     }
 }
 
-/// Resolves names. Equal questions share one task.
+/// A caching DNS resolver. Equal queries share one task.
 pub(crate) struct Resolver {
     shared: Arc<ResolverState>,
-    /// One task per question; dropping the resolver ends them.
+    /// One task per query; dropping the resolver aborts them.
     tasks: Mutex<JoinSet<()>>,
 }
 
@@ -168,10 +167,10 @@ pub(super) struct ResolverState {
 }
 
 impl ResolverState {
-    /// Forgets a question that nobody asks any more. Returns whether that is so.
+    /// Removes a query if it has no subscribers. Returns whether it was removed.
     pub(super) fn remove_if_unused(&self, query: &Query, sender: &watch::Sender<NameState>) -> bool {
         let mut names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
-        // Under the lock nothing can begin to use the answer, but something may have done so just before.
+        // No subscriber can be added while the lock is held, but one may have been added just before.
         let is_unused = sender.receiver_count() == 0;
         if is_unused {
             names.remove(query);
@@ -181,9 +180,9 @@ impl ResolverState {
 }
 
 impl Resolver {
-    /// Returns the resolver of the runtime that this is called in, configured like the system. It lives as long as
-    /// somebody holds it. There is one per runtime and not per process, because its sockets and tasks end with their
-    /// runtime.
+    /// Returns the resolver of the current tokio runtime, with the system configuration. It lives as long as a
+    /// reference to it exists. There is one per runtime rather than per process, because its sockets and tasks end with
+    /// their runtime.
     pub(super) fn shared() -> Arc<Self> {
         static RESOLVERS: LazyLock<Mutex<HashMap<runtime::Id, Weak<Resolver>>>> =
             LazyLock::new(Mutex::default);
@@ -198,20 +197,20 @@ impl Resolver {
         resolver
     }
 
-    /// Makes a resolver that follows `/etc/hosts` and asks the name servers in `/etc/resolv.conf`, also when these
-    /// files change.
+    /// Creates a resolver that uses `/etc/hosts` and the DNS servers in `/etc/resolv.conf`, and reloads these files
+    /// when they change.
     pub(super) fn system() -> Arc<Self> {
         Self::with_config(None, Sources::default())
     }
 
-    /// Makes a resolver that follows `/etc/hosts` and asks this name server for everything else, over UDP and, for long
-    /// answers, TCP.
+    /// Creates a resolver that uses `/etc/hosts` and queries this DNS server for all other names, over UDP and, for
+    /// truncated responses, TCP.
     #[cfg(test)]
     pub(crate) fn with_server(server: SocketAddr) -> Arc<Self> {
         Self::with_config(Some(server), Sources::default())
     }
 
-    /// Makes a resolver that asks this name server, or those of the system, and has sources for targets that are no names.
+    /// Creates a resolver that queries `server`, or the system's DNS servers, and uses `sources` for targets outside DNS.
     pub(crate) fn with_config(server: Option<SocketAddr>, sources: Sources) -> Arc<Self> {
         let (system, watch_files) = files::watch_config(server.map(ResolvConf::with_server));
         let mut tasks = JoinSet::new();
@@ -220,7 +219,7 @@ impl Resolver {
         Arc::new(Self { shared, tasks: Mutex::new(tasks) })
     }
 
-    /// Returns the current state of a name, with all later changes. Must be called inside a tokio runtime.
+    /// Subscribes to the resolution state of a name. Must be called inside a tokio runtime.
     pub(super) fn watch(&self, query: Query) -> watch::Receiver<NameState> {
         let mut names = self.shared.names.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(sender) = names.get(&query) {
@@ -239,7 +238,7 @@ impl Resolver {
     }
 }
 
-/// Looks after one name: asks, publishes, and waits, until nothing uses the name any more.
+/// Keeps one name resolved: queries, publishes and sleeps in a loop, until the name has no subscribers.
 async fn refresh_loop(shared: Arc<ResolverState>, query: Query, sender: watch::Sender<NameState>) {
     let (mut cache, mut family_cache) = (CacheEntry::default(), FamilyCache::default());
     let random = RandomState::new();
@@ -247,7 +246,7 @@ async fn refresh_loop(shared: Arc<ResolverState>, query: Query, sender: watch::S
     loop {
         let config = Arc::clone(&system.borrow_and_update());
         let lookup = tokio::time::timeout(LOOKUP_TIMEOUT, look_up(&config, &query, &mut family_cache));
-        // A lookup that asks servers which are no longer the configured ones need not be finished.
+        // Abandon the lookup if the resolver configuration changes.
         let answer = tokio::select! {
             answer = lookup => answer,
             Ok(()) = system.changed() => continue,
@@ -268,7 +267,7 @@ async fn refresh_loop(shared: Arc<ResolverState>, query: Query, sender: watch::S
     }
 }
 
-/// Shortens a wait by up to a tenth, so that names that were asked for together do not stay together for ever.
+/// Shortens a delay by up to 10 %, so that names that were first queried together are not always refreshed together.
 fn with_jitter(wait: Duration, random: u64) -> Duration {
     const PARTS: u32 = 1 << 10;
     wait - wait / 10 * u32::try_from(scale(random, PARTS.into())).unwrap_or(0) / PARTS
@@ -277,25 +276,27 @@ fn with_jitter(wait: Duration, random: u64) -> Duration {
 fn log_change(host: &str, before: &Resolution, state: &NameState) {
     match (before, &state.resolution) {
         (Resolution::Failed(_), Resolution::Failed(_)) => {}
-        (_, Resolution::Failed(error)) => warn!(host, error, kept = state.addresses.len(), "cannot resolve"),
-        (Resolution::Failed(_), Resolution::Resolved) => info!(host, "resolved again"),
+        (_, Resolution::Failed(error)) => {
+            warn!(host, error, kept = state.addresses.len(), "failed to resolve name")
+        }
+        (Resolution::Failed(_), Resolution::Resolved) => info!(host, "name resolved again"),
         (_, Resolution::Pending | Resolution::Resolved) => {}
     }
 }
 
-/// The memory that one name has between lookups.
+/// The cached answer and failure count of one name, kept between lookups.
 #[derive(Debug, Default)]
 struct CacheEntry {
-    /// The last good answer, and when its time to live ends.
+    /// The last good answer, and when its TTL expires.
     last_good: Option<(Arc<[ResolvedAddress]>, Instant)>,
     failures: u32,
 }
 
 impl CacheEntry {
-    /// Processes an answer. Returns what to publish, and how long to wait before asking again.
+    /// Processes the result of a lookup. Returns the state to publish, and the delay until the next lookup.
     ///
-    /// "No such name" is treated like any other failure, against RFC 8767 §4: a registry that loses its records must
-    /// not take down endpoints that still answer. Health checks find those that do not.
+    /// NXDOMAIN is treated like any other failure, contrary to RFC 8767 §4: a service registry that loses its records
+    /// must not take down endpoints that still respond. Health checks detect those that do not.
     fn update(
         &mut self,
         answer: Result<DnsAnswer, LookupError>,
@@ -307,7 +308,7 @@ impl CacheEntry {
                 let ttl = ttl.min(query.max_ttl).max(query.min_ttl).max(TTL_FLOOR);
                 let addresses: Arc<[ResolvedAddress]> = addresses.into();
                 self.last_good = Some((addresses.clone(), now + ttl));
-                // The last tenth of the time to live is left for asking again.
+                // The last tenth of the TTL is reserved for the refresh.
                 let mut wait = ttl * 9 / 10;
                 if is_partial {
                     wait = wait.min(self.back_off(BACKOFF_MAX));
@@ -322,7 +323,7 @@ impl CacheEntry {
                     self.back_off(if is_no_response { NO_RESPONSE_BACKOFF_MAX } else { BACKOFF_MAX });
                 let addresses: Arc<[ResolvedAddress]> = match &self.last_good {
                     Some((addresses, expires)) if now < *expires + query.stale => {
-                        // The task must wake up when the last good addresses get too old.
+                        // The task must wake up when the stale addresses expire.
                         wait = wait.min(*expires + query.stale - now);
                         addresses.clone()
                     }

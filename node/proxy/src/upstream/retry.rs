@@ -1,7 +1,7 @@
-//! Decides whether a failed request is tried again, and when. Pure.
+//! Retry policy: decides whether a failed request is retried, and when. Pure.
 //!
-//! A request is never retried once any part of a response was sent to the client, or if its body is gone. A budget
-//! keeps retries from making an overload worse: they are limited to a share of the requests.
+//! A request is never retried once any part of a response was sent to the client, or if its body cannot be replayed. A
+//! retry budget limits retries to a percentage of the requests, so that they do not make an overload worse.
 
 use std::{cell::Cell, time::Duration};
 
@@ -12,27 +12,27 @@ use crate::config::{RetryConfig, RetryMethods, RetryOn};
 pub(crate) enum RetryReason {
     /// No endpoint could be reached; nothing was sent.
     Connect,
-    /// The endpoint said that it had not processed the request.
+    /// The endpoint reported that it did not process the request, for example with REFUSED_STREAM.
     RefusedStream,
-    /// The endpoint broke off before it had sent a whole response head.
+    /// The endpoint reset or closed the connection before it had sent a complete response head.
     Reset,
     /// No response head arrived in time.
     Timeout,
     Status(u16),
 }
 
-/// Properties of a request that decide whether it can be repeated.
+/// Properties of a request that determine whether it can be retried.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RetryContext {
-    /// Whether sending the request twice does no more than sending it once (RFC 9110 §9.2.2).
+    /// Whether the request method is idempotent (RFC 9110 §9.2.2).
     pub(crate) is_idempotent: bool,
-    /// Whether the whole request is still there to be sent again.
+    /// Whether the whole request, including its body, is still available to be sent again.
     pub(crate) is_replayable: bool,
     /// Number of attempts so far, including this one.
     pub(crate) attempts: u32,
 }
 
-/// Whether another attempt makes sense. The caller checks the budget last.
+/// Whether the retry policy allows another attempt. The caller checks the retry budget afterwards.
 pub(crate) fn may_retry(config: &RetryConfig, reason: RetryReason, request: RetryContext) -> bool {
     if request.attempts >= config.attempts || !request.is_replayable {
         return false;
@@ -57,15 +57,15 @@ pub(crate) fn may_retry(config: &RetryConfig, reason: RetryReason, request: Retr
         ) => false,
     });
     let is_safe = match (reason, config.methods) {
-        // No endpoint has seen the request, or the one that did has ignored it.
+        // No endpoint has received the request, or the one that did has not processed it.
         (RetryReason::Connect | RetryReason::RefusedStream, _) | (_, RetryMethods::All) => true,
         (_, RetryMethods::Idempotent) => request.is_idempotent,
     };
     is_listed && is_safe
 }
 
-/// Returns how long to wait after this many attempts: a random time up to a limit that doubles each time (full jitter;
-/// Brooker, "Exponential Backoff And Jitter", 2015), so that requests that failed together do not come back together.
+/// Returns the backoff after this many attempts: a random time up to a limit that doubles each time (full jitter;
+/// Brooker, "Exponential Backoff And Jitter", 2015), so that requests that failed together are not retried together.
 pub(crate) fn backoff(config: &RetryConfig, attempts: u32, random: u64) -> Duration {
     let (base, max) = config.backoff;
     let ceiling = base.saturating_mul(1 << attempts.saturating_sub(1).min(16)).min(max);
@@ -73,11 +73,11 @@ pub(crate) fn backoff(config: &RetryConfig, attempts: u32, random: u64) -> Durat
     Duration::from_nanos(crate::upstream::scale(random, nanos.saturating_add(1)))
 }
 
-/// The number of retries that an app may make on one worker: a share of its requests in the last ten seconds, and a few
-/// in any case (Finagle's `RetryBudget`, linkerd's `retryBudget`).
+/// The retry budget of an app on one worker: a percentage of its requests in the last ten seconds, plus a fixed minimum
+/// (Finagle's `RetryBudget`, linkerd's `retryBudget`).
 #[derive(Debug, Default)]
 pub(crate) struct RetryBudget {
-    /// Number of the second, requests, and retries, for each second of the window.
+    /// One (second, requests, retries) bucket for each second of the window.
     buckets: [Cell<(u64, u32, u32)>; WINDOW_SECONDS],
 }
 
@@ -91,7 +91,7 @@ impl RetryBudget {
         self.bucket(now_millis).set((now_millis / 1000, requests.saturating_add(1), retries));
     }
 
-    /// Takes one retry out of the budget, if one is left.
+    /// Withdraws one retry from the budget. Returns false if the budget is exhausted.
     pub(crate) fn try_withdraw(&self, now_millis: u64, percent: u32) -> bool {
         let second = now_millis / 1000;
         self.bucket(now_millis);
@@ -112,11 +112,11 @@ impl RetryBudget {
         is_allowed
     }
 
-    /// Returns the cell of this second, emptied if it held an older one.
+    /// Returns the bucket of the current second, after resetting it if it held an older second.
     fn bucket(&self, now_millis: u64) -> &Cell<(u64, u32, u32)> {
         let second = now_millis / 1000;
         let cell =
-            &self.buckets[usize::try_from(second % WINDOW_SECONDS as u64).expect("less than a length")];
+            &self.buckets[usize::try_from(second % WINDOW_SECONDS as u64).expect("an index fits in usize")];
         if cell.get().0 != second {
             cell.set((second, 0, 0));
         }
@@ -158,8 +158,8 @@ mod tests {
             let what = format!("{on:?} {reason:?}");
             assert_eq!(may_retry(&config, reason, GET), get, "{what} GET");
             assert_eq!(may_retry(&config, reason, POST), post, "{what} POST");
-            assert!(!may_retry(&config, reason, NOT_REPLAYABLE), "{what}: its body is gone");
-            assert!(!may_retry(&config, reason, LAST_ATTEMPT), "{what}: three are enough");
+            assert!(!may_retry(&config, reason, NOT_REPLAYABLE), "{what}: the body cannot be replayed");
+            assert!(!may_retry(&config, reason, LAST_ATTEMPT), "{what}: the attempt limit is reached");
             let all = RetryConfig { methods: RetryMethods::All, ..config };
             assert_eq!(may_retry(&all, reason, POST), get, "{what} POST, when allowed");
         }
@@ -186,7 +186,7 @@ mod tests {
         }
         assert_eq!(retries(999), 20);
         assert_eq!(retries(9_999), 0);
-        // The second with the requests and their retries leaves the window.
+        // The bucket with the requests and their retries leaves the window.
         assert_eq!(retries(10_000), 10);
         assert_eq!(retries(60_000), 10);
     }

@@ -1,26 +1,26 @@
 //! Decides which endpoints of a pool may be chosen, and with what weight. Pure.
 //!
-//! Health, backups, zones, slow start and panic come together here and nowhere else; the strategies see only the
-//! result.
+//! Health, backups, zones, slow start and panic mode are combined here and nowhere else; the load balancing strategies
+//! receive only the result.
 
-/// The facts about one endpoint.
+/// The state of one endpoint, as input to the selection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Candidate {
     pub(super) weight: u32,
     pub(super) is_backup: bool,
     /// Whether the endpoint is in the zone of this proxy, or the zone does not matter.
     pub(super) is_local_zone: bool,
-    /// Whether its health checks pass; `None` before the first one.
+    /// Whether the endpoint passes its health checks; `None` before the first check.
     pub(super) is_passing: Option<bool>,
-    /// Whether it is ejected because sessions and requests failed there.
+    /// Whether outlier detection has ejected the endpoint.
     pub(super) is_ejected: bool,
-    /// Whether its circuit is open, so that it gets no traffic.
+    /// Whether the endpoint's circuit breaker is open, so that it gets no traffic.
     pub(super) is_circuit_open: bool,
-    /// Tenths of its weight that it gets while it starts slowly, 1 to [`FULL_WEIGHT_TENTHS`].
+    /// Tenths of its weight that the endpoint gets during slow start, 1 to [`FULL_WEIGHT_TENTHS`].
     pub(super) slow_start_tenths: u32,
 }
 
-/// The `tenths` of an endpoint that is not starting slowly.
+/// The `slow_start_tenths` of an endpoint that is not in slow start.
 pub(super) const FULL_WEIGHT_TENTHS: u32 = 10;
 
 /// The endpoints that may be chosen.
@@ -31,14 +31,14 @@ pub(super) struct Selection {
     pub(super) chosen: Vec<(u32, u32)>,
     /// Indexes of endpoints to use once all chosen ones were tried.
     pub(super) reserve: Vec<u32>,
-    /// Whether too few endpoints can serve, so that all of them are chosen anyway.
+    /// Whether the pool is in panic mode: too few endpoints are healthy, so all are chosen regardless of health.
     pub(super) is_panic: bool,
 }
 
-/// Percentage by which the zone of the proxy may be overloaded: it keeps all of its traffic until it has lost more than
-/// about a third of its weight (Envoy's overprovisioning factor of 140 %).
+/// Overprovisioning factor in percent, as in Envoy: the local zone keeps all of its traffic until more than about 29 %
+/// of its weight is unavailable.
 const OVERPROVISIONING_PERCENT: u64 = 140;
-/// Sum of the effective weights of two zones.
+/// Sum of all effective weights when traffic is split between the local zone and the others.
 const ZONE_WEIGHT_TOTAL: u64 = 1_000_000;
 
 pub(super) fn select(all: &[Candidate], panic_threshold: u32) -> Selection {
@@ -48,8 +48,8 @@ pub(super) fn select(all: &[Candidate], panic_threshold: u32) -> Selection {
         members().filter(|(_, endpoint)| endpoint.is_backup && endpoint.is_available()).collect();
     let checked_weight = total_weight(primaries().filter(|(_, endpoint)| endpoint.is_passing.is_some()));
     let available: Vec<_> = primaries().filter(|(_, endpoint)| endpoint.is_available()).collect();
-    // Open circuits are based on real traffic and not on checks, so they stay open in a panic and do not contribute to
-    // it.
+    // Open circuits are based on real traffic rather than health checks, so they stay open in panic mode and do not
+    // count towards its threshold.
     let unhealthy_weight = total_weight(
         primaries().filter(|(_, endpoint)| endpoint.is_passing.is_some() && !endpoint.is_healthy()),
     );
@@ -78,7 +78,7 @@ pub(super) fn select(all: &[Candidate], panic_threshold: u32) -> Selection {
     Selection { chosen: effective_weights(&all_primaries), reserve: Vec::new(), is_panic: true }
 }
 
-/// Prefers the endpoints in the zone of the proxy. Traffic that they cannot carry goes to the others.
+/// Prefers the endpoints in the zone of the proxy. Traffic beyond their capacity spills over to other zones.
 fn select_by_zone<'a>(
     available: &[(u32, &Candidate)],
     primaries: impl Iterator<Item = (u32, &'a Candidate)>,
@@ -115,7 +115,7 @@ fn select_by_zone<'a>(
     Selection { chosen: available.iter().copied().map(scale_weight).collect(), reserve, is_panic: false }
 }
 
-/// Returns the configured weights, reduced for endpoints that start slowly.
+/// Returns the configured weights, reduced for endpoints in slow start.
 fn effective_weights(chosen: &[(u32, &Candidate)]) -> Vec<(u32, u32)> {
     let all_at_full_weight =
         chosen.iter().all(|(_, candidate)| candidate.slow_start_tenths == FULL_WEIGHT_TENTHS);
@@ -167,7 +167,7 @@ mod tests {
         text.split_whitespace().map(parse_word).collect()
     }
 
-    /// Checks the chosen endpoints as `index:weight`, then the reserve after `|`, with `!` in front for a panic.
+    /// Checks the chosen endpoints as `index:weight`, then the reserve after `|`, with `!` in front for panic mode.
     #[track_caller]
     fn check(text: &str, expected: &str) {
         let Selection { chosen, reserve, is_panic } = select(&candidates(text), 30);
@@ -204,7 +204,7 @@ mod tests {
         check("+ - - -", "!0:100 1:100 2:100 3:100|");
         check("- -", "!0:100 1:100|");
         check("-", "!0:100|");
-        // The weights count: 10 of 100 are too few, 40 are not.
+        // The threshold applies to weights: 10 of 100 is below it, 40 is not.
         check("+10 -90", "!0:10 1:90|");
         check("+40 -60", "0:40|");
         // An endpoint that was never checked does not count as failing, but is not used either.
@@ -261,7 +261,7 @@ mod tests {
         check("+ +f +b", "0:100|1 2");
         check("- +f", "1:100|");
         check("+f +f", "0:100 1:100|");
-        // 3 of 4 near endpoints carry everything (75 % x 1.4 > 100 %), 2 of 4 carry 70 %.
+        // 3 of 4 local endpoints take all traffic (75 % x 1.4 > 100 %); 2 of 4 take 70 %.
         check("+ + + - +f", "0:100 1:100 2:100|4");
         check("+ + - - +f", "0:350000 1:350000 4:300000|");
         check("+ + - - +f300 +f100", "0:350000 1:350000 4:225000 5:75000|");

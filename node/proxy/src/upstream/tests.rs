@@ -11,7 +11,7 @@ use crate::config::{
 const POOL_CONTEXT: PoolContext<'_> =
     PoolContext { app: "app", pool: "default", zone: Some("a"), workers: 1 };
 
-/// A running upstream, with the means to wait for its changes.
+/// A running upstream, with a channel to wait for its change notifications.
 struct Fixture {
     upstream: Arc<Upstream>,
     changes: watch::Receiver<u32>,
@@ -38,8 +38,8 @@ impl Fixture {
         Self { upstream, changes, tasks, stop }
     }
 
-    /// Waits for a change that makes the condition true. It is checked only after a change was announced, so an
-    /// unannounced change fails the test.
+    /// Waits for a change that makes the condition true. The condition is re-evaluated only after a change
+    /// notification, so a change without one fails the test.
     async fn wait_until(&mut self, what: &str, mut condition: impl FnMut(&Upstream) -> bool) {
         let wait = async {
             while !condition(&self.upstream) {
@@ -47,7 +47,7 @@ impl Fixture {
             }
         };
         if tokio::time::timeout(Duration::from_secs(10), wait).await.is_err() {
-            panic!("not {what}: {:#?}", self.upstream.status());
+            panic!("timed out waiting for: {what}: {:#?}", self.upstream.status());
         }
     }
 
@@ -139,7 +139,9 @@ async fn an_invalid_target_is_reported() {
     for status in fixture.upstream.status() {
         assert_eq!(
             status.resolution,
-            Resolution::Failed("neither `host:port`, `unix:/path` nor `srv:_service._proto.name`".to_owned()),
+            Resolution::Failed(
+                "invalid target: expected `host:port`, `unix:/path` or `srv:_service._proto.name`".to_owned()
+            ),
             "{}",
             status.target
         );
@@ -168,7 +170,7 @@ async fn a_failing_endpoint_is_unavailable_until_it_passes_its_checks_again() {
 
     drop((up, back));
     fixture.wait_until("all down", |upstream| available(upstream).is_empty()).await;
-    assert_eq!(fixture.upstream.set().load().endpoints.len(), 2, "they are still known");
+    assert_eq!(fixture.upstream.set().load().endpoints.len(), 2, "the endpoints are still listed");
 
     fixture.stop.cancel();
     fixture.tasks.close();
@@ -213,7 +215,7 @@ async fn an_srv_target_follows_priorities_weights_and_record_changes() {
     let (_four, d) = origin().await;
     set(&[record(1, 0, d), record(2, 0, c)]);
     fixture.wait_until("the new one", |upstream| weights(upstream) == [(d, 100)]).await;
-    assert_eq!(fixture.upstream.set().load().endpoints.len(), 2, "the others are forgotten");
+    assert_eq!(fixture.upstream.set().load().endpoints.len(), 2, "the old endpoints are removed");
 }
 
 #[tokio::test]
@@ -228,13 +230,13 @@ async fn a_recovered_endpoint_ramps_up_to_its_full_weight() {
         let set = upstream.set().load();
         (0..set.available.len()).map(|entry| set.weighted_index.span(entry).1).collect::<Vec<_>>()
     };
-    fixture.wait_until("both with all of it", |upstream| weights(upstream) == [100, 100]).await;
+    fixture.wait_until("both at full weight", |upstream| weights(upstream) == [100, 100]).await;
     drop(down);
     fixture.wait_until("one down", |upstream| available(upstream) == [up_address]).await;
     let _back = TcpListener::bind(down_address).await.unwrap();
     let mut initial = None;
     fixture
-        .wait_until("both with all of it again", |upstream| match weights(upstream)[..] {
+        .wait_until("both at full weight again", |upstream| match weights(upstream)[..] {
             [stable_weight, recovered_weight] => {
                 initial = initial.or(Some((stable_weight, recovered_weight)));
                 stable_weight == recovered_weight
@@ -245,7 +247,7 @@ async fn a_recovered_endpoint_ramps_up_to_its_full_weight() {
     let (stable_weight, recovered_weight) = initial.unwrap();
     assert!(
         recovered_weight * 2 <= stable_weight,
-        "it began with {recovered_weight} against {stable_weight}"
+        "slow start began at weight {recovered_weight} against {stable_weight}"
     );
 }
 
@@ -390,7 +392,7 @@ async fn an_existing_endpoint_keeps_its_health_state_when_another_is_added() {
     // The endpoint that is up must stay available all the time.
     let (mut has_two, mut was_unavailable) = (false, false);
     fixture
-        .wait_until("joined by one that is down", |upstream| {
+        .wait_until("a second endpoint that is down", |upstream| {
             was_unavailable |= available(upstream) != [address];
             has_two |= upstream.set().load().endpoints.len() == 2;
             has_two && upstream.status()[0].endpoints[1].available == Some(false)
@@ -412,7 +414,7 @@ async fn mode_first_keeps_the_current_address_when_the_answer_is_reordered() {
     server.set("web.test", "127.0.0.9 127.0.0.1");
     let queries_before = server.questions();
     let refreshed = async {
-        // Each round takes two questions; after three rounds the answer to the first one is known.
+        // Each refresh sends two queries; after three refreshes the first new answer has been applied.
         while server.questions() < queries_before + 6 {
             tokio::task::yield_now().await;
         }

@@ -1,18 +1,19 @@
-//! The weights of a set of endpoints, laid out on a circle: each point of the circle belongs to one endpoint.
+//! Cumulative weights of a set of endpoints, for weighted random sampling: each point in `0..total_weight` maps to one
+//! endpoint.
 //!
-//! The wheel is built once when a set is published; workers only read it. An entry is a position in
+//! The index is built once when a set is published; workers only read it. An entry is a position in
 //! `EndpointSet::available`, not an index of an endpoint.
 
-/// A circle on which each entry owns a stretch as long as its weight.
+/// Divides `0..total_weight` into one span per entry, as long as the entry's weight.
 #[derive(Debug, Default)]
 pub(super) struct WeightedIndex {
-    /// The end of each entry's stretch, ascending. The last one is the circumference.
+    /// The end of each entry's span, ascending. The last one is the total weight.
     cumulative_weights: Vec<u64>,
     is_uniform: bool,
 }
 
 impl WeightedIndex {
-    /// Makes a wheel. All weights must be at least 1.
+    /// Builds the index. All weights must be at least 1.
     pub(super) fn new(weights: impl Iterator<Item = u32>) -> Self {
         let mut end = 0;
         let accumulate = |weight| {
@@ -25,17 +26,17 @@ impl WeightedIndex {
         Self { cumulative_weights, is_uniform }
     }
 
-    /// Returns the number of points on the circle; 0 if there is nothing to choose.
+    /// Returns the sum of all weights; 0 if there are no entries.
     pub(super) fn total_weight(&self) -> u64 {
         self.cumulative_weights.last().copied().unwrap_or(0)
     }
 
-    /// Returns the entry that owns a point, which must be less than `points()`.
+    /// Returns the entry whose span contains `point`, which must be less than `total_weight()`.
     pub(super) fn entry_at(&self, point: u64) -> usize {
         self.cumulative_weights.partition_point(|&end| end <= point)
     }
 
-    /// Returns the first point and the length of an entry's stretch.
+    /// Returns the start and the length of an entry's span. The length is the entry's weight.
     pub(super) fn span(&self, entry: usize) -> (u64, u64) {
         let start = if entry == 0 { 0 } else { self.cumulative_weights[entry - 1] };
         (start, self.cumulative_weights[entry] - start)
@@ -54,7 +55,7 @@ pub(crate) fn scale(random: u64, bound: u64) -> u64 {
 
 /// Maps 64 random bits evenly to the indexes of a slice of length `bound`.
 pub(crate) fn scale_to(random: u64, bound: usize) -> usize {
-    usize::try_from(scale(random, bound as u64)).expect("less than a length")
+    usize::try_from(scale(random, bound as u64)).expect("an index fits in usize")
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Pools of buffers and other objects that a worker reuses from one request or session to the next.
 //!
-//! Nothing in a pool can be read by its next user. A [`Buffer`] exposes only the bytes that were read into it since it
-//! left the pool, and all other objects are rebuilt by [`Recycle`] on their way in.
+//! No pooled data is visible to its next user. A [`Buffer`] exposes only the bytes that were read into it since it left
+//! the pool, and all other objects are reset by [`Recycle`] when they are returned.
 
 use std::{
     cell::{Cell, RefCell},
@@ -15,7 +15,7 @@ use tokio::io::{AsyncRead, ReadBuf};
 
 /// Size of a buffer in bytes, which is the most that one direction of a session has in transit.
 pub(crate) const BUFFER_BYTES: usize = 32 * 1024;
-/// Largest buffer of [`WriteBufferPool`] that is kept for later, in bytes.
+/// Largest buffer that a [`WriteBufferPool`] keeps for reuse, in bytes.
 const WRITE_BUFFER_BYTES_MAX: usize = 512 * 1024;
 /// Largest number of free objects that are kept for later (8 MiB of buffers per worker). Further ones go back to the
 /// allocator.
@@ -27,7 +27,7 @@ const RECYCLED_BYTES_MAX: usize = 16 * 1024;
 pub(crate) trait Recycle: Default {
     /// Makes the object equal to its default, except for the capacity of empty vectors.
     ///
-    /// Never reset fields one by one. Assign `Self { vector: emptied(&mut self.vector), ..Self::default() }`, or
+    /// Never reset fields one by one. Assign `Self { vector: take_cleared(&mut self.vector), ..Self::default() }`, or
     /// destructure without `..` and recycle each part. A new field is then either reset or a compile error.
     fn recycle(&mut self);
 }
@@ -132,7 +132,7 @@ impl ReadBufferPool {
     }
 }
 
-/// Buffers that grow with what waits to be sent, for connections that carry many responses at once.
+/// The pool of growable write buffers, for multiplexed connections.
 #[derive(Default)]
 pub(crate) struct WriteBufferPool(FreeList<Vec<u8>>);
 
@@ -141,7 +141,7 @@ impl WriteBufferPool {
         self.0.take().unwrap_or_default()
     }
 
-    /// Returns a buffer. One that grew unusually large is not kept.
+    /// Returns a buffer to the pool. One that grew unusually large is not kept.
     pub(crate) fn put(&self, mut buffer: Vec<u8>) {
         if buffer.capacity() <= WRITE_BUFFER_BYTES_MAX {
             buffer.clear();
@@ -205,8 +205,8 @@ impl<T> FreeList<T> {
         }
     }
 
-    /// Drops three quarters of the objects that were not needed since the last call. After a burst, nothing of it is
-    /// left within three seconds, but another burst that follows at once still finds some.
+    /// Drops three quarters of the objects that were not needed since the last call. The objects of a burst are freed
+    /// within three seconds, but another burst that follows immediately can still reuse some.
     fn shrink(&self) {
         let mut free = self.free.borrow_mut();
         let left = free.len() - (self.unused.get() * 3).div_ceil(4);
@@ -238,7 +238,7 @@ mod tests {
         let pooled = || free.free.borrow().len();
         (0..300).for_each(|object| free.put(object));
         assert_eq!(pooled(), FREE_MAX);
-        // The first call only notes how many there are.
+        // The first call only records the count.
         free.shrink();
         assert_eq!(pooled(), 256);
         let mut left = Vec::new();

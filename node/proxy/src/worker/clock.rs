@@ -1,7 +1,7 @@
-//! Time for a worker: a coarse clock and one wheel of deadlines, both moved by the same tick.
+//! Time for a worker: a coarse clock and a timer wheel, both advanced by the same tick.
 //!
-//! A session or connection owns a single [`Timer`] for its whole life and moves its deadline with a plain store, so
-//! neither a request nor a copied byte touches a timer queue. The price is the resolution: a deadline fires up to one
+//! A session or connection owns a single [`Timer`] for its whole lifetime and updates its deadline with a plain store,
+//! so neither a request nor a copied byte touches a timer queue. The cost is resolution: a deadline fires up to one
 //! [`TICK`] late.
 
 use std::{
@@ -19,39 +19,40 @@ use tokio::time::Instant;
 pub(crate) const TICK: Duration = Duration::from_millis(100);
 /// The deadline of a timer that has none.
 pub(crate) const NEVER: u64 = u64::MAX;
-/// Number of slots in the wheel. A deadline further away than this is checked again each time its slot comes by, which
-/// also limits how long the timer of a finished connection stays (6.4 s).
+/// Number of slots in the timer wheel. A more distant deadline is rechecked once per rotation, which also limits how
+/// long the timer of a finished connection stays in the wheel (6.4 s).
 const SLOTS: u64 = 64;
 
-/// The clock of one worker. It counts milliseconds since the worker started, and stands still between ticks.
+/// The coarse clock and timer wheel of one worker. It counts milliseconds since the worker started, and advances only
+/// on ticks.
 pub(crate) struct Clock {
     start: Instant,
     now: Cell<u64>,
     ticks: Cell<u64>,
     wheel: RefCell<Vec<Vec<Rc<TimerEntry>>>>,
-    /// Tasks that go on with the next tick.
+    /// Tasks to wake on the next tick.
     tick_waiters: RefCell<Vec<Waker>>,
 }
 
-/// The reason why a wait ended without its result.
+/// The reason why a wait ended before its future completed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Expiry {
     Deadline,
-    /// The control side has ended everything that still uses a generation.
+    /// The timer was aborted, for example because the control plane force-closed everything that still uses a generation.
     Aborted,
 }
 
-/// One deadline, owned by one task.
+/// A resettable deadline in the worker's timer wheel, owned by one task.
 pub(crate) struct Timer(Rc<TimerEntry>);
 
-/// The part of a timer that the wheel holds. It may stay there for a while after its owner has gone.
+/// The part of a timer that the wheel holds. It may remain there for a while after the `Timer` is dropped.
 struct TimerEntry {
     deadline: Cell<u64>,
-    /// Number of the tick whose slot holds this timer; `NEVER` if none does. An entry found in another slot is a
-    /// leftover from before the deadline was moved closer.
+    /// Number of the tick whose slot holds this timer; `NEVER` if none does. An entry found in another slot is stale,
+    /// left over from before the deadline was moved earlier.
     scheduled: Cell<u64>,
     is_aborted: Cell<bool>,
-    /// Id of the generation that the owner uses now, for [`Clock::abort_generation`]; 0 = none.
+    /// Id of the generation that the timer's task currently uses, for [`Clock::abort_generation`]; 0 = none.
     generation: Cell<u64>,
     waker: RefCell<Option<Waker>>,
 }
@@ -72,7 +73,7 @@ impl Clock {
         self.now.get()
     }
 
-    /// Returns the time `after` from now, in milliseconds; `NEVER` if `after` is zero, which means switched off.
+    /// Returns the deadline `after` from now, in milliseconds; `NEVER` if `after` is zero, which disables the timeout.
     pub(crate) fn after(&self, after: Duration) -> u64 {
         if after.is_zero() { NEVER } else { self.now.get().saturating_add(millis(after)) }
     }
@@ -85,12 +86,12 @@ impl Clock {
             generation: Cell::new(0),
             waker: RefCell::new(None),
         });
-        // Many owners are gone by the next tick. Their timers would stay for a whole turn of the wheel.
+        // Many timers are dropped before the next tick. Check them then, so they do not stay for a whole rotation.
         self.insert(&entry, self.ticks.get() + 1);
         Timer(entry)
     }
 
-    /// Moves the deadline. Moving it back is a store; moving it before the next check is a push into the wheel.
+    /// Sets a timer's deadline. Postponing it is a plain store; moving it before its scheduled tick inserts into the wheel.
     pub(crate) fn set(&self, Timer(entry): &Timer, deadline: u64) {
         entry.deadline.set(deadline);
         let scheduled = entry.scheduled.get();
@@ -99,12 +100,12 @@ impl Clock {
         }
     }
 
-    /// Advances to `now` and wakes the owners of expired timers.
+    /// Advances the clock to `now` and wakes the tasks of expired timers.
     pub(crate) fn tick(&self, now: Instant) {
         let elapsed = millis(now.saturating_duration_since(self.start));
         self.now.set(elapsed);
         let target = elapsed / millis(TICK);
-        // After a long stall, one turn of the wheel reaches every entry.
+        // After a long stall, one rotation of the wheel reaches every entry.
         let first = self.ticks.get().max(target.saturating_sub(SLOTS)) + 1;
         if first <= target {
             self.tick_waiters.take().into_iter().for_each(Waker::wake);
@@ -126,7 +127,8 @@ impl Clock {
         }
     }
 
-    /// Whether the clock has ticked since this was asked first. Until then, `waker` is called with the next tick.
+    /// Whether the clock has ticked since the first call with this `start_tick`. That first call registers `waker` for
+    /// the next tick.
     pub(crate) fn has_ticked(&self, start_tick: &mut Option<u64>, waker: &Waker) -> bool {
         let since = *start_tick.get_or_insert_with(|| {
             self.tick_waiters.borrow_mut().push(waker.clone());
@@ -135,7 +137,7 @@ impl Clock {
         self.ticks.get() > since
     }
 
-    /// Ends every wait of the owners that use `generation`.
+    /// Aborts every timer whose task uses `generation`.
     pub(crate) fn abort_generation(&self, generation: u64) {
         let wheel = self.wheel.borrow();
         for entry in wheel.iter().flatten().filter(|entry| entry.generation.get() == generation) {
@@ -144,14 +146,14 @@ impl Clock {
         }
     }
 
-    /// Wakes every owner, so that it checks its state.
+    /// Wakes the task of every timer, so that it rechecks its state.
     pub(crate) fn wake_all(&self) {
         for entry in self.wheel.borrow().iter().flatten() {
             entry.wake();
         }
     }
 
-    /// Ends every wait.
+    /// Aborts every timer.
     pub(crate) fn abort_all(&self) {
         for entry in self.wheel.borrow().iter().flatten() {
             entry.is_aborted.set(true);
@@ -159,7 +161,7 @@ impl Clock {
         }
     }
 
-    /// Returns the result of `future`, unless the deadline or a cut comes first.
+    /// Returns the result of `future`, unless the deadline passes or the timer is aborted first.
     pub(crate) async fn timeout_at<F: Future>(
         &self,
         timer: &Timer,
@@ -202,30 +204,30 @@ impl Timer {
         self.0.deadline.get()
     }
 
-    /// Sets the generation that a [`Clock::abort_generation`] must name to reach this owner; 0 = none.
+    /// Sets the generation that the timer's task uses, so that [`Clock::abort_generation`] can abort it; 0 = none.
     pub(crate) fn set_generation(&self, generation: u64) {
         self.0.generation.set(generation);
     }
 
-    /// Forgets the deadline and the waker. Returns false if the timer was cut, which is permanent.
+    /// Clears the deadline and the waker. Returns false if the timer was aborted, which is permanent.
     pub(crate) fn clear(&self) -> bool {
         self.0.deadline.set(NEVER);
         self.0.waker.take();
         !self.0.is_aborted.get()
     }
 
-    /// Wakes the owner, so that it checks its state.
+    /// Wakes the timer's task, so that it rechecks its state.
     pub(crate) fn wake(&self) {
         self.0.wake();
     }
 
-    /// Returns a handle that ends the waits of the owner from elsewhere on the worker.
+    /// Returns a handle with which another task on the same worker can abort this timer.
     pub(crate) fn abort_handle(&self) -> AbortHandle {
         AbortHandle(Rc::downgrade(&self.0))
     }
 }
 
-/// Ends the waits of one owner, if that is still there.
+/// Aborts a timer, which ends all current and future waits on it. It has no effect once the timer is dropped.
 pub(crate) struct AbortHandle(Weak<TimerEntry>);
 
 impl AbortHandle {
@@ -292,9 +294,9 @@ mod tests {
         let waker = Waker::from(std::sync::Arc::clone(&task));
         assert!(clock.poll_expired(&timer, &Context::from_waker(&waker)).is_pending());
         drop(waker);
-        assert_eq!(std::sync::Arc::strong_count(&task), 2, "it is to be woken");
+        assert_eq!(std::sync::Arc::strong_count(&task), 2, "the timer holds the waker");
         drop(timer);
-        assert_eq!(std::sync::Arc::strong_count(&task), 1, "nobody is left to be woken");
+        assert_eq!(std::sync::Arc::strong_count(&task), 1, "the waker was dropped");
     }
 
     #[test]
@@ -330,7 +332,7 @@ mod tests {
         let timer = clock.timer();
         clock.set(&timer, 60_000);
         assert!(clock.poll_expired(&timer, &Context::from_waker(&waker)).is_pending());
-        clock.set(&timer, 500); // closer than the wheel would look
+        clock.set(&timer, 500); // earlier than the previous deadline
         for ms in (100..=400).step_by(100) {
             clock.tick(clock.start + Duration::from_millis(ms));
         }

@@ -1,5 +1,5 @@
-//! Reads the files that a configuration names, from the disk or from a [`files::MemoryDirectory`], and notices when they
-//! change.
+//! Reads the files that a configuration refers to, from disk or from a [`files::MemoryDirectory`], and detects when
+//! they change.
 
 use std::{
     fmt, io,
@@ -15,11 +15,11 @@ use crate::{
     secret::Secret,
 };
 
-/// Largest file that is read, in bytes. A certificate chain has a few kilobytes; a bundle of authorities or ten
-/// thousand passwords have less than a megabyte.
+/// Maximum size of a file that is read, in bytes. A certificate chain has a few kilobytes; a CA bundle or ten thousand
+/// passwords take less than a megabyte.
 const BYTES_MAX: u64 = 4 << 20;
 
-/// The properties that tell one state of a file from another.
+/// The metadata that identifies one version of a file, used to detect changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct FileStamp {
     path: PathBuf,
@@ -28,7 +28,7 @@ pub(crate) struct FileStamp {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum StampKind {
-    /// Device, inode, length, and time of change in nanoseconds; `None` if the file does not exist.
+    /// Device, inode, length, and modification time in nanoseconds; `None` if the file does not exist.
     Disk(Option<(u64, u64, u64, u128)>),
     Memory(Entry),
     /// The version of a certificate in a store.
@@ -55,8 +55,8 @@ impl FileStamp {
     }
 }
 
-/// The state of files when they were last checked. It is first taken before the files are read, so that the next check
-/// finds a change in between.
+/// The stamps of a set of files at the last check. Take the initial stamps before reading the files, so that the next
+/// check detects a change in between.
 pub(crate) struct ChangeDetector(Mutex<Vec<FileStamp>>);
 
 impl ChangeDetector {
@@ -64,8 +64,8 @@ impl ChangeDetector {
         ChangeDetector(Mutex::new(stamps))
     }
 
-    /// Whether the files have changed since the last call. The new state is remembered before anybody knows whether the
-    /// content is good, so that a bad file is reported only once.
+    /// Returns whether the files have changed since the last call. The new stamps are stored before the content is
+    /// validated, so that an invalid file is reported only once.
     pub(crate) fn detect_change(&self, current: Vec<FileStamp>) -> bool {
         let mut previous = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let has_changed = *previous != current;
@@ -74,18 +74,18 @@ impl ChangeDetector {
     }
 }
 
-/// Formats a path for a message. If somebody wrote the content of a file where its path belongs, it is not shown.
+/// Formats a path for a message. If the value looks like file content pasted in place of a path, it is redacted.
 pub(crate) struct DisplayPath<'a>(pub(crate) &'a Path);
 
 impl fmt::Display for DisplayPath<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let bytes = self.0.as_os_str().as_encoded_bytes();
         let is_path = !bytes.contains(&b'\n') && memchr::memmem::find(bytes, b"-----BEGIN").is_none();
-        if is_path { write!(f, "{}", self.0.display()) } else { f.write_str("[what is no path]") }
+        if is_path { write!(f, "{}", self.0.display()) } else { f.write_str("[redacted: not a path]") }
     }
 }
 
-/// Reads a file as [`strip_bom`] text. The error names the file.
+/// Reads a text file and normalizes it with [`strip_bom`]. The error includes the path.
 pub(crate) fn read(path: &Path) -> Result<Secret<Vec<u8>>, String> {
     read_raw(path)
         .map(|bytes| Secret::new(strip_bom(bytes)))
@@ -111,7 +111,8 @@ pub(crate) fn is_file(path: &Path) -> bool {
     )
 }
 
-/// A path that does not respond counts as present, so that reading it fails and its certificates are not silently dropped.
+/// Whether a path exists on disk and satisfies `predicate`. A path whose stat times out counts as present, so that
+/// reading it fails and its certificates are not silently dropped.
 fn exists_on_disk(path: &Path, predicate: fn(&std::fs::Metadata) -> bool) -> bool {
     disk::metadata(path)
         .map_or_else(|error| error.kind() == io::ErrorKind::TimedOut, |found| predicate(&found))

@@ -1,7 +1,8 @@
-//! Turns new connections away when memory is short, before the kernel ends the process and all its connections.
+//! Sheds load under memory pressure: rejects new connections before the OOM killer ends the process and all its
+//! connections.
 //!
-//! The control side takes the samples; a worker reads one flag per connection. Only anonymous memory counts, which
-//! connections and their buffers are made of: mapped files can be read again, and do not endanger the process.
+//! The control plane samples memory usage; a worker reads one flag per connection. Only anonymous memory counts, which
+//! holds connections and their buffers: file-backed pages can be reclaimed and do not endanger the process.
 
 use std::{
     path::{Path, PathBuf},
@@ -14,24 +15,24 @@ use std::{
 
 use super::window_budget::WindowBudget;
 
-/// Pause between two samples. A sample costs some ten microseconds.
+/// Interval between memory samples. A sample takes about ten microseconds.
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
-/// Percentage of the budget from which on new connections are turned away, and below which they are accepted again. The
-/// gap is memory that closing connections give back; without it, every second connection would be turned away.
+/// Percentages of the budget at which new connections are rejected, and below which they are accepted again. The gap
+/// provides hysteresis; without it, every second connection would be rejected.
 const HIGH_WATERMARK_PERCENT: u64 = 95;
 const LOW_WATERMARK_PERCENT: u64 = 90;
 
-/// Whether new connections are turned away.
+/// The overload state of the process: whether new connections are rejected because of memory pressure.
 pub(crate) struct Overload {
     is_shedding: AtomicBool,
     /// Memory that connections may use, in bytes; `None` = no limit.
     pub(crate) budget: Option<u64>,
-    /// The part of it that flow-control windows may grow by.
+    /// The part of the memory budget that flow-control windows may grow by.
     pub(crate) windows: Arc<WindowBudget>,
 }
 
 impl Overload {
-    /// Makes the state for a budget in bytes; 0 = no limit, `None` = the memory that this process may use.
+    /// Creates the state for a budget in bytes; 0 = no limit, `None` = the memory limit of this process.
     pub(crate) fn new(budget: Option<u64>) -> Overload {
         let budget = budget.or_else(memory_limit).filter(|budget| *budget > 0);
         Overload { is_shedding: AtomicBool::new(false), budget, windows: WindowBudget::new(budget) }
@@ -41,7 +42,7 @@ impl Overload {
         self.is_shedding.load(Relaxed)
     }
 
-    /// Takes one sample.
+    /// Samples memory usage, and starts or stops shedding load.
     pub(crate) fn sample(&self) {
         let (Some(budget), Some(used)) = (self.budget, memory_used()) else { return };
         let was_shedding = self.is_shedding();
@@ -49,20 +50,22 @@ impl Overload {
         self.is_shedding.store(now_shedding, Relaxed);
         crate::metrics::set_memory_usage(used, budget, now_shedding);
         match (was_shedding, now_shedding) {
-            (false, true) => tracing::warn!(used, budget, "memory runs short: turning new connections away"),
-            (true, false) => tracing::info!(used, budget, "memory is enough again: taking new connections"),
+            (false, true) => {
+                tracing::warn!(used, budget, "memory is nearly exhausted: rejecting new connections")
+            }
+            (true, false) => tracing::info!(used, budget, "memory pressure ended: accepting new connections"),
             (false, false) | (true, true) => {}
         }
     }
 }
 
-/// Whether the memory counts as full, given whether it did before. Pure.
+/// Whether to reject new connections, with hysteresis on the previous state. Pure.
 fn should_shed(was_shedding: bool, used: u64, budget: u64) -> bool {
     let percent = if was_shedding { LOW_WATERMARK_PERCENT } else { HIGH_WATERMARK_PERCENT };
     u128::from(used) * 100 >= u128::from(budget) * u128::from(percent)
 }
 
-/// Returns the anonymous memory of this process, in bytes. `None` if the system does not tell.
+/// Returns the anonymous memory of this process, in bytes; `None` if the system does not report it.
 fn memory_used() -> Option<u64> {
     parse_kb_field(&std::fs::read_to_string("/proc/self/status").ok()?, "RssAnon:")
 }
@@ -73,7 +76,7 @@ fn memory_limit() -> Option<u64> {
     let machine = parse_kb_field(&std::fs::read_to_string("/proc/meminfo").ok()?, "MemTotal:")?;
     let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let limits = cgroup_limit_files(&groups).into_iter().filter_map(|file| {
-        // A group without a limit has the value `max`, which is no number.
+        // A cgroup without a limit has the value `max`, which does not parse as a number.
         std::fs::read_to_string(file).ok()?.trim().parse().ok()
     });
     Some(limits.fold(machine, u64::min))

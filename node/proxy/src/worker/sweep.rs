@@ -1,11 +1,11 @@
-//! A list of things that a worker looks after regularly, and of which there may be ten thousands. It goes through them
-//! in parts, so that a round keeps no request waiting.
+//! A list of items that a worker sweeps periodically. It may hold tens of thousands, so a sweep runs in batches and
+//! does not delay requests.
 
 use std::cell::RefCell;
 
 use tokio::task::yield_now;
 
-/// Number of items in one part, which takes some microseconds.
+/// Number of items in one batch, which takes a few microseconds.
 const BATCH_SIZE: usize = 32;
 
 pub(crate) struct SweepList<T>(RefCell<Vec<T>>);
@@ -21,7 +21,7 @@ impl<T> SweepList<T> {
         self.0.borrow_mut().push(item);
     }
 
-    /// Goes through all items and drops those for which `keep` returns false. Other tasks get their turn in between.
+    /// Visits all items and removes those for which `keep` returns false. Yields to other tasks between batches.
     pub(crate) async fn sweep(&self, mut keep: impl FnMut(&T) -> bool) {
         let mut cursor = 0;
         while self.sweep_batch(&mut cursor, &mut keep) {
@@ -29,13 +29,13 @@ impl<T> SweepList<T> {
         }
     }
 
-    /// Goes through all items at once, and drops those for which `keep` returns false.
+    /// Visits all items without yielding, and removes those for which `keep` returns false.
     pub(crate) fn sweep_now(&self, mut keep: impl FnMut(&T) -> bool) {
         let mut cursor = 0;
         while self.sweep_batch(&mut cursor, &mut keep) {}
     }
 
-    /// Goes through one part of the items. Returns false if there are no more.
+    /// Sweeps one batch of items. Returns false if there are no more.
     fn sweep_batch(&self, cursor: &mut usize, keep: &mut impl FnMut(&T) -> bool) -> bool {
         let mut items = self.0.borrow_mut();
         for _ in 0..BATCH_SIZE {
@@ -100,6 +100,6 @@ mod tests {
                 is_done.set(true);
             })
             .await;
-        assert!(polls.get() >= 9, "{} turns", polls.get());
+        assert!(polls.get() >= 9, "the other task ran {} times", polls.get());
     }
 }

@@ -1,25 +1,25 @@
-//! Shortens the time for which a traffic thread runs at once when other threads want its processor.
+//! Shortens the scheduler time slice of traffic threads, to lower their latency under CPU contention.
 //!
-//! The scheduler gives every thread its share, and a thread that runs for a shorter time at once gets its turn sooner
-//! (EEVDF; since Linux 6.12 a thread can choose its slice with `sched_setattr(2)`). Traffic needs little time at once,
-//! and clients wait for it; decisions about thousands of apps run for milliseconds.
+//! The scheduler gives every thread its fair share, and a thread with a shorter slice is scheduled sooner (EEVDF; since
+//! Linux 6.12 a thread can set its slice with `sched_setattr(2)`). Traffic runs in short bursts and is
+//! latency-sensitive, whereas control plane decisions about thousands of apps run for milliseconds.
 
 use std::{io, mem, time::Duration};
 
 /// Time slice of a traffic thread: a tenth of the default.
 const TIME_SLICE: Duration = Duration::from_micros(300);
 
-/// Shortens the slice of the calling thread, and changes nothing else about it. Older kernels accept the call and
-/// ignore it.
+/// Shortens the time slice of the calling thread, and leaves its other scheduling attributes unchanged. Older kernels
+/// accept the call and ignore it.
 #[cfg(target_os = "linux")]
 pub(crate) fn shorten() {
-    // Threads of other scheduling classes have an order of their own, which somebody has chosen.
+    // Leave other scheduling policies alone: an operator has chosen them deliberately.
     let default_policy =
         get_attributes().ok().filter(|current| i32::try_from(current.sched_policy) == Ok(libc::SCHED_OTHER));
     let Some(current) = default_policy else { return };
     let nanos = u64::try_from(TIME_SLICE.as_nanos()).unwrap_or_default();
     if let Err(error) = set_attributes(&libc::sched_attr { sched_runtime: nanos, ..current }) {
-        tracing::debug!(%error, "a traffic thread keeps the slice that it has");
+        tracing::debug!(%error, "failed to shorten the time slice of a worker thread");
     }
 }
 
@@ -30,7 +30,7 @@ pub(crate) fn shorten() {}
 fn get_attributes() -> io::Result<libc::sched_attr> {
     let size = mem::size_of::<libc::sched_attr>();
     // SAFETY: every field is a number, for which zero is a valid value.
-    #[expect(unsafe_code, reason = "a structure of C")]
+    #[expect(unsafe_code, reason = "zero-initializes a C struct")]
     let mut current: libc::sched_attr = unsafe { mem::zeroed() };
     // SAFETY: the kernel writes at most `size` bytes, which is the size of `now`.
     #[expect(unsafe_code, reason = "a system call without a binding")]
@@ -40,7 +40,7 @@ fn get_attributes() -> io::Result<libc::sched_attr> {
 
 #[cfg(target_os = "linux")]
 fn set_attributes(wanted: &libc::sched_attr) -> io::Result<()> {
-    // SAFETY: the kernel only reads, and only as many bytes as the structure says it has.
+    // SAFETY: the kernel only reads, and at most the number of bytes given in the struct's `size` field.
     #[expect(unsafe_code, reason = "a system call without a binding")]
     let result = unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const *wanted, 0) };
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }

@@ -1,4 +1,4 @@
-//! Notices workers that make no progress, and so serve no clients.
+//! Detects stalled workers, which make no progress and so serve no clients.
 //!
 //! Pure: the heartbeats and the time are arguments.
 
@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How long a worker may go without a tick. It has ten ticks per second.
+/// How long a worker may go without a heartbeat before it counts as stalled. It normally has ten per second.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The last heartbeats of all workers.
+/// Tracks the last heartbeat of each worker.
 #[derive(Default)]
 pub(crate) struct Watchdog(Vec<HeartbeatState>);
 
@@ -17,7 +17,7 @@ struct HeartbeatState {
     beat: u64,
     since: Instant,
     is_reported: bool,
-    /// Number of checks in a row that saw no new heartbeat.
+    /// Number of consecutive checks that found no new heartbeat.
     missed_checks: u32,
 }
 
@@ -43,8 +43,8 @@ impl Watchdog {
         stalled
     }
 
-    /// Returns how many checks in a row have found the worker standing still that has done so for longest. Checks are
-    /// counted and not time, because a process that was stopped as a whole has missed no check.
+    /// Returns the highest number of consecutive checks without a new heartbeat among all workers. This counts checks
+    /// rather than time, so that suspending the whole process does not count as a stall.
     pub(crate) fn max_missed_checks(&self) -> u32 {
         self.0.iter().map(|state| state.missed_checks).max().unwrap_or_default()
     }

@@ -1,14 +1,14 @@
 //! The memory budget for flow-control windows that grow beyond their initial size.
 //!
 //! A window allows a peer to send data that may have to be buffered, so growth is reserved here before it is announced.
-//! All workers share one budget. It is touched when a window changes its size, which small bodies never cause.
+//! All workers share one budget. It is accessed only when a window is resized, which small bodies never cause.
 
 use std::sync::{
     Arc,
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
-/// Windows may grow by one part in this many of the process's memory budget.
+/// Windows may grow by a total of the process's memory budget divided by this number.
 const MEMORY_DIVISOR: u64 = 8;
 /// The budget of a process whose memory is unlimited or unknown, in bytes.
 const DEFAULT_BYTES: u64 = 1 << 30;
@@ -20,7 +20,7 @@ pub(crate) struct WindowBudget {
 }
 
 impl WindowBudget {
-    /// `memory`: the memory budget of the process in bytes, if it has one.
+    /// Creates the window budget. `memory` is the memory budget of the process in bytes, if it has one.
     pub(crate) fn new(memory: Option<u64>) -> Arc<WindowBudget> {
         let total = memory.map_or(DEFAULT_BYTES, |memory| memory / MEMORY_DIVISOR);
         Arc::new(WindowBudget { total, free: AtomicU64::new(total) })
@@ -42,7 +42,7 @@ impl WindowBudget {
     }
 }
 
-/// The part of the budget that one connection holds until this is dropped. The default one cannot grow.
+/// The part of the window budget that one connection holds, released on drop. A default reservation cannot grow.
 #[derive(Default)]
 pub(crate) struct Reservation {
     budget: Option<Arc<WindowBudget>>,

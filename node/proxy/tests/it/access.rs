@@ -1,4 +1,4 @@
-//! Who may ask: passwords, tokens, services that decide, and signatures.
+//! Authentication and signing: Basic auth, JWT, forward auth, `ext_authz`, and request signers.
 
 use std::{
     net::SocketAddr,
@@ -34,7 +34,7 @@ use tokio::{
 
 use crate::{support::*, tls_support::TestCa};
 
-/// An origin that answers with the request that it got.
+/// Starts an origin that sends each request head back as the response body.
 async fn head_echo_origin() -> Origin {
     Origin::new(|mut stream| {
         Box::pin(async move {
@@ -55,7 +55,7 @@ async fn serve_with_auth(change: impl FnOnce(&mut AppConfig)) -> (Proxy, Origin,
     (proxy, origin, listen)
 }
 
-/// Sends a GET with these field lines, and returns the parts of the answer.
+/// Sends a GET with these header lines, and returns the status, head and body of the response.
 async fn get_with_headers(client: &mut TcpStream, headers: &str) -> (u16, String, String) {
     send(client, format!("GET /a?b HTTP/1.1\r\nhost: web.test\r\n{headers}\r\n")).await;
     let (head, body) = read_response(client).await;
@@ -100,12 +100,12 @@ async fn hashes_from_a_file_are_used_and_invalid_auth_config_is_rejected() {
     other.access.basic = Some(BasicConfig { users, ..BasicConfig::default() });
     let error = proxy.prepare(other).await.unwrap_err().to_string();
     assert!(error.contains("user `bob`: not a bcrypt hash"), "{error}");
-    // Access rules for HTTP are refused on a TCP port, where nobody could ask for them.
+    // HTTP access rules are rejected on a TCP port, which has no requests to apply them to.
     let (mut plain, _) = app(Tcp, &["127.0.0.1:1".parse().unwrap()]);
     plain.app = "plain".into();
     plain.access.signer = Some("s".to_owned());
     let error = proxy.prepare(plain).await.unwrap_err().to_string();
-    assert!(error.contains("only requests can be looked at"), "{error}");
+    assert!(error.contains("authentication and signing require all ports to be HTTP"), "{error}");
 }
 
 #[tokio::test]
@@ -125,7 +125,7 @@ async fn the_password_file_is_reloaded_when_it_changes() {
     let basic_header = |text: &str| format!("authorization: Basic {}\r\n", STANDARD.encode(text));
     assert_eq!(get_with_headers(&mut client, &basic_header("ann:old")).await.0, 200);
     assert_eq!(get_with_headers(&mut client, &basic_header("bob:new")).await.0, 401);
-    // What the proxy remembers of a password is forgotten with its hash, also on connections that are open.
+    // Cached verification results are dropped with the password's hash, also for open connections.
     write(&line("bob", "new"));
     let mut wait_for_status = async |text: &str, status: u16| {
         let deadline = tokio::time::Instant::now() + 3 * TIMEOUT;
@@ -152,7 +152,7 @@ async fn the_password_file_is_reloaded_when_it_changes() {
     wait_for_status("bob:new", 200).await;
 }
 
-/// A server of keys: the secrets it has now, and how often it was asked.
+/// Starts a JWKS server. Also returns its current HMAC secrets by key id, and its request count.
 async fn jwks_server() -> (Origin, Arc<Mutex<Vec<(&'static str, &'static str)>>>, Arc<AtomicUsize>) {
     let keys = Arc::new(Mutex::new(vec![("one", "first")]));
     let fetches = Arc::<AtomicUsize>::default();
@@ -210,11 +210,11 @@ async fn jwts_are_verified_with_a_jwks_that_is_refetched_for_unknown_keys() {
     let (code, head, _) = get_with_headers(&mut client, "").await;
     assert_eq!((code, header_value(&head, "www-authenticate")), (401, Some("Bearer")));
     assert_eq!(fetches.load(SeqCst), before, "no newer key would help");
-    // A key that is new is fetched for the first token that names it.
+    // An unknown key id makes the proxy fetch the JWKS for the first token that uses it.
     keys.lock().unwrap().push(("two", "second"));
     assert_eq!(get_with_headers(&mut client, &bearer("two", "second", later)).await.0, 200);
     assert_eq!(get_with_headers(&mut client, &bearer("three", "third", later)).await.0, 401);
-    // Without keys no token is accepted, and the answer says so.
+    // Without a JWKS no token can be verified, so the response is 503.
     let (mut other, listen) = app(Http, &["127.0.0.1:1".parse().unwrap()]);
     other.app = "other".into();
     let jwks = "http://127.0.0.1:1/keys".to_owned();
@@ -241,7 +241,7 @@ async fn a_jwks_file_is_loaded_before_the_first_request_and_reloaded_when_it_cha
         refresh_floor: Duration::from_millis(50),
         ..JwtConfig::default()
     };
-    // An app whose key file is missing or is no key set is not prepared, because nobody could come in.
+    // Preparing an app fails if its JWKS file is missing or invalid, because no client could authenticate.
     let proxy = proxy();
     let origin = head_echo_origin().await;
     let (mut config, listen) = app(Http, &[origin.address]);
@@ -250,7 +250,7 @@ async fn a_jwks_file_is_loaded_before_the_first_request_and_reloaded_when_it_cha
     assert!(error.contains("keys.json: No such file"), "{error}");
     write("<html>");
     let error = proxy.prepare(config.clone()).await.unwrap_err().to_string();
-    assert!(error.contains("keys.json: not a set of keys"), "{error}");
+    assert!(error.contains("keys.json: invalid JWKS"), "{error}");
     write(&format!("\u{feff}{}", json!({ "keys": [key("one", "first"), { "kty": "future" }] })));
     serve(&proxy, &config).await;
     let mut client = connect(listen).await;
@@ -260,7 +260,7 @@ async fn a_jwks_file_is_loaded_before_the_first_request_and_reloaded_when_it_cha
     write(&json!({ "keys": [key("two", "second")] }).to_string());
     let deadline = tokio::time::Instant::now() + TIMEOUT;
     while get_with_headers(&mut client, &bearer("one", "first", later)).await.0 != 401 {
-        assert!(tokio::time::Instant::now() < deadline, "the file is never read again");
+        assert!(tokio::time::Instant::now() < deadline, "the file was not reloaded");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert_eq!(get_with_headers(&mut client, &bearer("two", "second", later)).await.0, 200);
@@ -271,7 +271,7 @@ async fn a_jwks_file_is_loaded_before_the_first_request_and_reloaded_when_it_cha
     assert_eq!(get_with_headers(&mut client, &bearer("two", "second", later)).await.0, 200);
 }
 
-/// A pair of keys: the private one signs tokens, and the public one is for the key set.
+/// A key pair: the private key signs tokens, and the public key goes into the JWKS.
 struct JwtSigner {
     algorithm: Algorithm,
     private: EncodingKey,
@@ -302,7 +302,7 @@ impl JwtSigner {
         }
     }
 
-    /// The public key as an entry of a key set, with the name `kid`.
+    /// Returns the public key as a JWK with the key id `kid`.
     fn jwk(&self, kid: &str) -> Value {
         let mut public = self.public.clone();
         public["kid"] = kid.into();
@@ -339,7 +339,7 @@ async fn a_jwks_is_fetched_over_verified_https_and_keys_rotate_while_in_use() {
             let body = json!({ "keys": *key_set.lock().unwrap() }).to_string();
             let reply = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len());
             stream.write_all(reply.as_bytes()).await.unwrap();
-            // The proxy is gone by now, or goes.
+            // The proxy may have closed the connection already.
             let _gone = stream.shutdown().await;
         })
     })
@@ -359,9 +359,9 @@ async fn a_jwks_is_fetched_over_verified_https_and_keys_rotate_while_in_use() {
         ("ES256", ec_key.bearer("c"), 200),
         ("RS256, another key", second.bearer("a"), 401),
         ("ES256, another key", other_ec_key.bearer("c"), 401),
-        ("RS256 for a key of ES256", first.bearer("c"), 401),
-        ("ES256 for a key of RS256", ec_key.bearer("a"), 401),
-        ("a key that is not there yet", second.bearer("b"), 401),
+        ("RS256 with the id of an ES256 key", first.bearer("c"), 401),
+        ("ES256 with the id of an RS256 key", ec_key.bearer("a"), 401),
+        ("a key that is not published yet", second.bearer("b"), 401),
     ] {
         assert_eq!(get_with_headers(&mut client, &headers).await.0, expected, "{what}");
     }
@@ -371,14 +371,14 @@ async fn a_jwks_is_fetched_over_verified_https_and_keys_rotate_while_in_use() {
     assert_eq!(
         get_with_headers(&mut client, &first.bearer("a")).await.0,
         200,
-        "both are good while they change"
+        "both are valid during rotation"
     );
     *keys.lock().unwrap() = vec![second.jwk("b")];
     // A token with an unknown key makes the proxy fetch the key set again.
     assert_eq!(get_with_headers(&mut client, &ec_key.bearer("c")).await.0, 401);
-    assert_eq!(get_with_headers(&mut client, &first.bearer("a")).await.0, 401, "it was taken back");
+    assert_eq!(get_with_headers(&mut client, &first.bearer("a")).await.0, 401, "the key was removed");
     assert_eq!(get_with_headers(&mut client, &second.bearer("b")).await.0, 200);
-    // A key server with a certificate of another authority is not trusted.
+    // A JWKS server with a certificate from another CA is not trusted.
     let (directory, other_ca) = TestCa::new().root_file();
     let (mut other, listen) = app(Http, &[origin.address]);
     other.app = "other".into();
@@ -387,7 +387,7 @@ async fn a_jwks_is_fetched_over_verified_https_and_keys_rotate_while_in_use() {
     serve(&proxy, &other).await;
     let mut client = connect(listen).await;
     assert_eq!(get_with_headers(&mut client, &second.bearer("b")).await.0, 503);
-    // It is trusted once its own authority is in the file, which is read again.
+    // The server is trusted once its CA is in the file, which is reloaded.
     let replace = |content: &str| {
         let temp = directory.path().join("fresh");
         std::fs::write(&temp, content).unwrap();
@@ -403,15 +403,15 @@ async fn a_jwks_is_fetched_over_verified_https_and_keys_rotate_while_in_use() {
         }
     };
     tokio::time::timeout(TIMEOUT, until_trusted).await.expect("the keys are fetched");
-    // An app with an unusable file is not prepared; the app that serves goes on with the authorities from before.
+    // Preparing an app with an invalid CA file fails; the serving app keeps the previous CA certificates.
     replace("no certificate");
     other.generation += 1;
     assert!(proxy.prepare(other).await.unwrap_err().to_string().contains("ca.pem"));
     assert_eq!(get_with_headers(&mut client, &second.bearer("b")).await.0, 200);
 }
 
-/// An authorization service that lets requests pass that say so, redirects others, and does not answer those that ask
-/// for silence.
+/// Starts a forward auth service that the `x-say` header controls: `pass` allows the request, `silence` never responds,
+/// `error` sends an invalid response, and anything else redirects.
 async fn forward_auth_service() -> Origin {
     Origin::new(|mut stream| {
         Box::pin(async move {
@@ -462,7 +462,7 @@ async fn forward_auth_authorizes_requests_and_sets_the_user_header() {
         let (status, head, _) = get_with_headers(&mut client, &format!("x-say: {mode}\r\n")).await;
         assert_eq!((status, header_value(&head, "retry-after")), (503, Some("1")), "{mode}");
     }
-    // The body of the client comes after the verdict, and goes to the endpoint alone.
+    // The request body is read after the auth decision, and is sent only to the endpoint.
     send(&mut client, "POST / HTTP/1.1\r\nhost: a\r\nx-say: pass\r\ncontent-length: 0\r\n\r\n").await;
     assert_eq!(status(&read_response(&mut client).await.0), 200);
 }
@@ -483,10 +483,10 @@ async fn forward_auth_fails_closed_when_the_service_is_unreachable() {
     other.app = "other".into();
     other.access.forward = Some(forward);
     let error = proxy.prepare(other).await.unwrap_err().to_string();
-    assert!(error.contains("no pool `auth`"), "{error}");
+    assert!(error.contains("pool `auth` does not exist"), "{error}");
 }
 
-/// The parts of Envoy's messages that are used, with the numbers of their fields.
+/// The part of Envoy's `CheckResponse` that the tests use, with the same field numbers.
 #[derive(Clone, PartialEq, Message)]
 struct CheckResponse {
     #[prost(message, optional, tag = "1")]
@@ -535,8 +535,7 @@ struct HeaderPair {
     value: String,
 }
 
-/// An authorization service over gRPC that lets requests with `x-say: pass` pass, and breaks the call for `x-say:
-/// error`.
+/// Starts an `ext_authz` gRPC service that allows requests with `x-say: pass`, and fails the call for `x-say: error`.
 async fn ext_authz_service() -> Origin {
     Origin::new(|stream| {
         Box::pin(async move {
@@ -636,7 +635,7 @@ async fn http2_requests_are_authenticated_in_the_same_way() {
             .unwrap();
         let mut send = send.clone().ready().await.unwrap();
         let (response, _) = send.send_request(request, true).unwrap();
-        let response = tokio::time::timeout(TIMEOUT, response).await.expect("in time").unwrap();
+        let response = tokio::time::timeout(TIMEOUT, response).await.expect("timed out").unwrap();
         statuses.push(response.status().as_u16());
     }
     assert_eq!(statuses, [401, 200]);
@@ -680,5 +679,5 @@ async fn a_custom_signer_signs_upstream_requests() {
     config.generation = 2;
     config.access.signer = Some("nobody".to_owned());
     let error = proxy.prepare(config).await.unwrap_err().to_string();
-    assert!(error.contains("no signer `nobody`"), "{error}");
+    assert!(error.contains("unknown signer `nobody`"), "{error}");
 }

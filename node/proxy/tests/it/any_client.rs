@@ -30,7 +30,7 @@ pub(crate) enum Version {
 
 pub(crate) const VERSIONS: [Version; 3] = [Version::Http1, Version::Http2, Version::Http3];
 
-/// A proxy with one app that takes all three versions.
+/// A proxy with one app that accepts all three HTTP versions.
 pub(crate) struct Site {
     pub(crate) proxy: Proxy,
     pub(crate) app: AppConfig,
@@ -39,7 +39,7 @@ pub(crate) struct Site {
 }
 
 impl Site {
-    /// There is one worker, so that all clients share its connection pools, and targets take turns.
+    /// Uses one worker, so that all clients share its connection pools, and round-robin balancing.
     pub(crate) async fn new(targets: &[SocketAddr], change: impl FnOnce(&mut AppConfig)) -> Site {
         let ca = TestCa::new();
         ca.issue("web", &["web.test"]);
@@ -115,7 +115,8 @@ impl Client {
         self.request("GET", path, headers, None).await
     }
 
-    /// Sends a POST of `length` bytes and returns its response. The body is what goes through `body`, even afterwards.
+    /// Sends a POST of `length` bytes and returns its response. Chunks sent through `body` are uploaded, even after the
+    /// response has arrived.
     pub(crate) async fn post(
         &self,
         headers: &[(&str, &str)],

@@ -1,4 +1,4 @@
-//! Who gets what: strategies, hashing, backups, zones, and what a failing endpoint does to them.
+//! Load balancing: strategies, hashing, backup targets, zones, and how failing endpoints affect them.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 
 use crate::support::*;
 
-/// Serves HTTP from `count` origins that answer `a`, `b`, …, with settings that `change` has adapted.
+/// Serves HTTP from `count` origins that respond with `a`, `b`, …, after applying `change` to the app's config.
 async fn serve_lettered_origins(
     count: usize,
     change: impl FnOnce(&mut AppConfig),
@@ -139,7 +139,7 @@ async fn a_custom_strategy_picks_the_endpoint() {
     struct Last;
     impl Balance for Last {
         fn pick(&self, candidates: &Candidates<'_>) -> Option<u32> {
-            assert!(candidates.key.is_some(), "it asked for the key");
+            assert!(candidates.key.is_some(), "the strategy requires a hash key");
             candidates.set.available.iter().rev().copied().find(|it| !candidates.tried.contains(it))
         }
         fn wants_key(&self) -> bool {
@@ -163,7 +163,7 @@ async fn backups_are_used_immediately_when_no_primary_is_left_to_try() {
     let (_proxy, mut client, mut origins, _) =
         serve_lettered_origins(2, |app| targets(app)[1].backup = true).await;
     assert_eq!(shares(&mut client, 20).await, [("a".to_owned(), 20)].into());
-    // The proxy has not noticed yet that the origin is gone; the request that meets the refusal is tried again.
+    // The proxy has not detected yet that the origin is down; the request whose connection is refused is retried.
     origins.remove(0);
     assert_eq!(shares(&mut client, 5).await.get("b"), Some(&5));
 }
@@ -185,7 +185,7 @@ async fn targets_in_the_zone_of_the_proxy_are_preferred() {
 
 #[tokio::test]
 async fn a_pool_without_healthy_endpoints_is_still_used_in_panic_mode() {
-    // The path that is checked does not exist; requests are answered well.
+    // The health check path returns 404, but other requests succeed.
     let origin = Origin::new(|mut stream| {
         Box::pin(async move {
             while let Ok(head) = read_head(&mut stream).await {
@@ -206,7 +206,7 @@ async fn a_pool_without_healthy_endpoints_is_still_used_in_panic_mode() {
             ..CheckConfig::default()
         };
         serve(&proxy, &config).await;
-        eventually("it was checked", || {
+        eventually("the health check fails", || {
             proxy.status()[0].targets[0].endpoints.iter().any(|endpoint| endpoint.available == Some(false))
         })
         .await;
@@ -229,10 +229,10 @@ async fn targets_added_together_get_equal_shares_during_slow_start() {
         endpoints.len() == 2 && endpoints.iter().all(|endpoint| endpoint.available == Some(true))
     };
     eventually("both are up", || both_up(&proxy)).await;
-    // Both are new, so neither is slower than the other.
+    // Both are in slow start, so their weights are equal.
     let before = shares(&mut client, 100).await;
     assert!((45..=55).contains(&before["a"]), "{before:?}");
-    // The second generation has the first one's pool, and with it what is known of its endpoints.
+    // The second generation reuses the first one's pool, including the state of its endpoints.
     config.generation = 2;
     serve(&proxy, &config).await;
     let after = shares(&mut client, 100).await;

@@ -1,4 +1,5 @@
-//! Behind a load balancer: who the client is, how two generations share the traffic, and what a proxy does on the way.
+//! The proxy behind a load balancer: client addresses, traffic splits between two generations, and its duties as an
+//! intermediary.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -9,7 +10,7 @@ use flotilla_proxy::{
 
 use crate::{support::*, tls_support::*};
 
-/// Answers each request with its head as it arrived.
+/// Starts an origin that sends each request head back as the response body.
 async fn head_echo_origin() -> Origin {
     Origin::new(|mut stream| {
         Box::pin(async move {
@@ -28,7 +29,7 @@ fn trust_loopback(mut app: AppConfig) -> AppConfig {
     app
 }
 
-/// The answer to a GET with these further fields.
+/// Sends a GET with these additional header lines, and returns the status and body of the response.
 async fn get_with_headers(stream: &mut tokio::net::TcpStream, headers: &str) -> (u16, String) {
     send(stream, format!("GET / HTTP/1.1\r\nhost: web.test\r\n{headers}\r\n")).await;
     let (head, body) = read_response(stream).await;
@@ -109,10 +110,7 @@ async fn allow_lists_and_limits_apply_to_the_client_address_from_a_trusted_proxy
     ]) {
         assert_eq!(get_with_headers(connection, &forwarded_for(client)).await.0, want, "{client}");
     }
-    eventually("one was refused before there was a request, at most", || {
-        proxy.status()[0].tally.requests == 5
-    })
-    .await;
+    eventually("all five requests are counted", || proxy.status()[0].tally.requests == 5).await;
     assert_eq!(proxy.status()[0].tally.rejected, 0);
 }
 
@@ -135,8 +133,8 @@ async fn hashing_uses_the_forwarded_client_address_and_never_that_of_the_balance
     }
 }
 
-/// An app with two generations that share the traffic. One answers `old`, the other `new`, and the new one has so many
-/// percent.
+/// Serves an app whose traffic is split between two generations. One responds with `old`; the other responds with `new`
+/// and gets `percent` of the traffic.
 async fn serve_with_split(
     protocol: Protocol,
     percent: u8,
@@ -169,7 +167,7 @@ async fn traffic_is_split_by_percentage_even_if_it_all_comes_from_one_address() 
                 new += usize::from(get(&mut client, "/").await.1 == "new");
             }
         }
-        assert!((80..220).contains(&new), "{name}: the newer one had {new} of 300 at 50 %");
+        assert!((80..220).contains(&new), "{name}: the new generation got {new} of 300 at 50 %");
     }
 }
 
@@ -188,7 +186,7 @@ async fn a_forwarded_client_sticks_to_one_generation_and_moves_only_to_the_newer
                 assert_eq!(
                     get_with_headers(&mut balancer, &headers).await.1 == "new",
                     is_new,
-                    "{client} has two sides"
+                    "{client} is not sticky"
                 );
             }
             *was_new = is_new;
@@ -213,7 +211,7 @@ async fn the_per_source_limit_applies_only_under_load_and_never_to_a_balancer() 
         open.push(client);
     }
     assert_reset_at(listen).await;
-    eventually("it is counted", || proxy.status()[0].tally.rejected == 1).await;
+    eventually("the rejection is counted", || proxy.status()[0].tally.rejected == 1).await;
     proxy.set_balancer_addresses([LOCALHOST]);
     for _ in 0..10 {
         let mut client = connect(listen).await;
@@ -222,7 +220,7 @@ async fn the_per_source_limit_applies_only_under_load_and_never_to_a_balancer() 
         open.push(client);
     }
     assert_reset_at(listen).await;
-    assert_eq!(proxy.status()[0].tally.rejected, 1, "the node is full, whatever an app serves");
+    assert_eq!(proxy.status()[0].tally.rejected, 1, "the node's limit does not count against the app");
 }
 
 #[tokio::test]
@@ -231,13 +229,13 @@ async fn rejected_connections_are_counted_but_tcp_health_checks_are_not() {
     let proxy = proxy();
     let (mut app, listen) = app(Protocol::Http, &[origin.address]);
     let rejected = || proxy.status().last().unwrap().tally.rejected;
-    // A balancer sends a header that nobody expects.
+    // A balancer sends a PROXY header to a port that does not expect one.
     serve(&proxy, &app).await;
     let mut client = connect(listen).await;
     send(&mut client, "PROXY TCP4 192.0.2.7 198.51.100.1 1234 80\r\nGET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
     assert!(read_to_end(&mut client).await.unwrap().starts_with(b"HTTP/1.1 400 "));
     assert_eq!(rejected(), 1);
-    // The header is required and does not come.
+    // The PROXY header is required but missing.
     app = trust_loopback(AppConfig { generation: 2, ..app });
     app.ports[0].proxy_protocol = ProxyProtocol::Require;
     serve(&proxy, &app).await;
@@ -245,13 +243,13 @@ async fn rejected_connections_are_counted_but_tcp_health_checks_are_not() {
     send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
     assert_reset(&mut client).await;
     assert_eq!(rejected(), 1);
-    // A check that connects and goes.
+    // A TCP health check that connects and closes.
     drop(connect(listen).await);
     let mut checked = connect(listen).await;
     send(&mut checked, "PROXY UNKNOWN\r\nGET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
     assert_eq!(status(&read_head(&mut checked).await.unwrap()), 200);
     assert_eq!(rejected(), 1);
-    // A client is turned away because its address is denied.
+    // A client is rejected because its address is denied.
     app = AppConfig { generation: 3, ..app };
     app.ports[0].proxy_protocol = ProxyProtocol::Off;
     app.ports[0].trusted_proxies.clear();
@@ -357,7 +355,7 @@ async fn plain_http_on_an_https_port_gets_a_readable_error_response() {
             reply.split_once("\r\n\r\n").unwrap().1.len().to_string()
         );
     }
-    // Bytes that are no TLS handshake are answered with an alert of TLS.
+    // Other bytes that are not a TLS handshake get a TLS alert.
     let mut other = connect(listen).await;
     send(&mut other, "PROXY TCP4 192.0.2.7 198.51.100.1 1234 80\r\n").await;
     assert_eq!(receive(&mut other, 1).await, [21]);

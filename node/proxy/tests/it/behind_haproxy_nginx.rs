@@ -1,4 +1,4 @@
-//! HAProxy and nginx in front, configured as people do it.
+//! The proxy behind real HAProxy and nginx processes with typical configurations.
 
 use std::{
     collections::BTreeMap,
@@ -12,7 +12,7 @@ use tokio::net::{TcpSocket, TcpStream};
 
 use crate::support::*;
 
-/// A program that ends with the test.
+/// An HAProxy or nginx process, which is killed on drop.
 pub(crate) struct Balancer {
     process: Child,
     pub(crate) address: SocketAddr,
@@ -26,7 +26,7 @@ impl Drop for Balancer {
     }
 }
 
-/// Starts the program with a configuration in which `LISTEN` and `DIR` are filled in. `None` if it is not installed.
+/// Starts the program `name`, with `LISTEN` and `DIR` substituted in `config`. Returns `None` if it is not installed.
 pub(crate) async fn start(name: &str, arguments: &[&str], config: &str) -> Option<Balancer> {
     let program = program(name)?;
     let (address, directory) = (free_addr(), TempDir::new().unwrap());
@@ -43,13 +43,13 @@ pub(crate) async fn start(name: &str, arguments: &[&str], config: &str) -> Optio
     let balancer = Balancer { process, address, _directory: directory };
     let deadline = tokio::time::Instant::now() + TIMEOUT;
     while TcpStream::connect(address).await.is_err() {
-        assert!(tokio::time::Instant::now() < deadline, "{name} does not listen");
+        assert!(tokio::time::Instant::now() < deadline, "timed out waiting for {name} to listen");
         tokio::time::sleep(std::time::Duration::from_millis(10)).await;
     }
     Some(balancer)
 }
 
-/// A request from 127.0.2.`client`, on a connection of its own.
+/// Sends a request from 127.0.2.`client` on a new connection.
 async fn get_from(client: u8, address: SocketAddr) -> (u16, String) {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind(SocketAddr::from(([127, 0, 2, client], 0))).unwrap();
@@ -63,7 +63,7 @@ fn trust_localhost(mut app: AppConfig) -> AppConfig {
 
 #[tokio::test]
 async fn haproxy_passes_its_default_health_check_and_forwards_client_addresses() {
-    // Strict about the host, as nginx is.
+    // The origin requires a Host header, as nginx does.
     let origin = Origin::new(|mut stream| {
         Box::pin(async move {
             while let Ok(request) = read_head(&mut stream).await {
@@ -90,7 +90,7 @@ async fn haproxy_passes_its_default_health_check_and_forwards_client_addresses()
          listen web\n bind LISTEN\n option forwardfor\n option httpchk\n server a {listen} check inter 50ms fall 1\n"
     );
     let Some(haproxy) = start("haproxy", &["-db", "-f"], &config).await else { return };
-    eventually("it has checked a few times", || proxy.status()[0].tally.requests > 3).await;
+    eventually("HAProxy has run a few health checks", || proxy.status()[0].tally.requests > 3).await;
     let (status, forwarded) = get_from(7, haproxy.address).await;
     assert_eq!(
         (status, header_value(&forwarded, "x-forwarded-for")),
@@ -112,7 +112,7 @@ async fn a_canary_step_behind_nginx_splits_by_request_or_by_client() {
         next.pools.insert("default".to_owned(), pool(&[origins[1].address]));
         proxy.prepare(next).await.unwrap();
         proxy.share("web", 2, 50, 1).unwrap();
-        // Few connections for all clients, and kept.
+        // All clients share a few keep-alive connections.
         let config = format!(
             "daemon off; master_process off; pid DIR/pid; error_log DIR/log; events {{}}\nhttp {{ access_log off; client_body_temp_path DIR/a; \
              proxy_temp_path DIR/b; fastcgi_temp_path DIR/c; uwsgi_temp_path DIR/d; scgi_temp_path DIR/e;\n\
@@ -128,8 +128,8 @@ async fn a_canary_step_behind_nginx_splits_by_request_or_by_client() {
             sides.entry(client).or_default().push(body == "new");
         }
         let new = sides.values().flatten().filter(|is_new| **is_new).count();
-        assert!((60..180).contains(&new), "{new} of 240 at 50 %, named: {is_trusted}");
+        assert!((60..180).contains(&new), "{new} of 240 at 50 %, trusted proxy: {is_trusted}");
         let stayed = sides.values().filter(|sides| sides.iter().all(|side| *side == sides[0])).count();
-        assert!(!is_trusted || stayed == 60, "{stayed} of 60 clients stayed on their side");
+        assert!(!is_trusted || stayed == 60, "{stayed} of 60 clients stayed on one generation");
     }
 }

@@ -1,4 +1,4 @@
-//! Bulk through TCP sessions: what a pipe in the kernel must not lose, mix up or hoard.
+//! Bulk transfers through TCP sessions: splicing through a kernel pipe must not lose, mix up or delay data.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::{
     support::*,
 };
 
-/// Random bytes of which every part differs from every other, so that a lost, doubled or displaced byte shows.
+/// Returns pseudo-random bytes without repetition, so that a lost, duplicated or displaced byte is detected.
 pub(crate) fn random_bytes(bytes: usize, seed: u64) -> Vec<u8> {
     let mut x = seed;
     let mut next = || {
@@ -38,7 +38,7 @@ async fn write_all(mut to: OwnedWriteHalf, bytes: Vec<u8>) {
 
 async fn read_all(mut from: OwnedReadHalf) -> Vec<u8> {
     let mut bytes = Vec::new();
-    timeout(TIMEOUT * 3, from.read_to_end(&mut bytes)).await.expect("an end in time").unwrap();
+    timeout(TIMEOUT * 3, from.read_to_end(&mut bytes)).await.expect("EOF in time").unwrap();
     bytes
 }
 
@@ -48,7 +48,7 @@ pub(crate) fn assert_same(got: &[u8], want: &[u8], what: &str) {
     assert_eq!(at, None, "{what}");
 }
 
-/// An origin that sends `bytes` while it receives, and gives back what it received.
+/// Starts an origin that sends `bytes` while it receives. The channel yields what it has received.
 async fn duplex_origin(bytes: Vec<u8>) -> (Origin, tokio::sync::mpsc::Receiver<Vec<u8>>) {
     let (tx, rx) = tokio::sync::mpsc::channel(64);
     let origin = Origin::new(move |stream| {
@@ -89,7 +89,7 @@ async fn sizes_around_the_switch_between_copy_and_pipe_arrive_whole() {
     for around in [buffer / 2, buffer, 2 * buffer, buffer + pipe, 3 * pipe] {
         for size in [around - 1, around, around + 1] {
             let bytes = random_bytes(size, size as u64);
-            // All sizes go over one connection, so that each meets the mode that the last one left.
+            // All sizes use one connection, so that each starts in the mode (copy or splice) that the previous one left.
             let (mut read, mut write) = client.split();
             let mut echo = vec![0; size];
             let (sent, received) =
@@ -123,7 +123,7 @@ async fn small_messages_between_bulk_transfers_are_echoed_promptly_and_in_order(
     }
 }
 
-/// Sends until nothing is taken any more: the client's window, the pipe and the buffers are full.
+/// Writes until the socket blocks: the client's window, the pipe and the buffers are full. Returns the bytes sent.
 async fn write_until_blocked(stream: &TcpStream, bytes: &[u8]) -> usize {
     let mut sent = 0;
     while sent < bytes.len() {
@@ -159,9 +159,9 @@ async fn eof_does_not_overtake_data_that_is_still_in_the_pipe() {
     let (_proxy, listen) = serve_targets(Tcp, &[origin.address]).await;
     let mut client = connect(listen).await;
     let sent = rx.recv().await.unwrap();
-    assert!(sent < bytes.len(), "the way must be full for this test");
+    assert!(sent < bytes.len(), "all buffers must be full for this test");
     let mut received = Vec::new();
-    timeout(TIMEOUT * 3, client.read_to_end(&mut received)).await.expect("an end in time").unwrap();
+    timeout(TIMEOUT * 3, client.read_to_end(&mut received)).await.expect("EOF in time").unwrap();
     assert_same(&received, &bytes[..sent], "all that was sent before the end");
     send(&mut client, "more").await;
     client.shutdown().await.unwrap();
@@ -187,7 +187,7 @@ async fn a_reset_with_bytes_in_the_pipe_ends_the_session_and_leaks_nothing_to_th
     let mut client = connect(listen).await;
     rx.recv().await.unwrap();
     assert_reset(&mut client).await;
-    eventually("the session is gone", || proxy.connections() == 0).await;
+    eventually("the session is closed", || proxy.connections() == 0).await;
 
     let down = random_bytes(4 << 20, 4);
     let (origin, _rx) = duplex_origin(down.clone()).await;
@@ -218,7 +218,7 @@ async fn urgent_data_in_the_middle_of_bulk_does_not_stop_the_stream() {
     let client = connect(listen).await;
     let (read, _write) = client.into_split();
     let received = read_all(read).await;
-    // The urgent byte itself is out of band and goes no further.
+    // The urgent byte itself is out of band and is not forwarded.
     assert_same(&received, &[before, after].concat(), "everything around the urgent byte");
 }
 
@@ -236,7 +236,7 @@ async fn a_stalled_bulk_transfer_is_reset_after_the_idle_timeout() {
     app.timeouts.tcp_idle = Duration::from_millis(500);
     serve(&proxy, &app).await;
     let mut client = connect(listen).await;
-    eventually("it began", || proxy.connections() == 1).await;
-    eventually("it ended", || proxy.connections() == 0).await;
+    eventually("the session starts", || proxy.connections() == 1).await;
+    eventually("the session ends", || proxy.connections() == 0).await;
     assert_reset(&mut client).await;
 }

@@ -72,7 +72,7 @@ async fn head_echo_origin() -> Origin {
     .await
 }
 
-/// The app `name` for the host `name.test`. It passes the client's names on in `x-san`.
+/// Returns the app `name` for the host `name.test`. It forwards the client certificate's SANs in `x-san`.
 fn site(name: &str, listen: SocketAddr, origin: &Origin, tls: TlsConfig) -> AppConfig {
     let (mut app, _) = app(Protocol::Http, &[origin.address]);
     app.app = name.into();
@@ -195,7 +195,7 @@ async fn a_revocation_ends_the_connections_and_session_tickets_of_only_that_clie
         tunnels.push(stream);
     }
 
-    // The newer list is appended to the older one.
+    // The newer CRL is appended to the older one.
     std::fs::write(&crl, first + &pki.staff.crl(2, &[bob])).unwrap();
     assert_closed(&mut tunnels[1]).await;
     assert_eq!(status_of(&bob_client, listen, "admin.test", "admin.test").await, None);
@@ -207,7 +207,7 @@ async fn a_revocation_ends_the_connections_and_session_tickets_of_only_that_clie
 #[tokio::test]
 async fn each_crl_applies_to_the_ca_that_signed_it_even_in_a_ca_bundle() {
     let (pki, origin, proxy, listen) = (Pki::new(), head_echo_origin().await, proxy(), free_addr());
-    // The successor has the same name as `staff`, and another key.
+    // The successor CA has the same subject as `staff`, but a different key.
     let (successor, revoked, valid) =
         (TestCa::new(), pki.staff.intermediate("a"), pki.staff.intermediate("b"));
     let below_revoked = revoked.intermediate("c");

@@ -1,4 +1,4 @@
-//! CONNECT: refused, unless a route asks for it.
+//! CONNECT requests, which are rejected unless a route enables them.
 
 use std::{
     net::SocketAddr,
@@ -31,14 +31,14 @@ async fn start_tunnel_proxy(origin: &Origin, change: impl FnOnce(&mut AppConfig)
     (proxy, listen)
 }
 
-/// Everything that is answered to `request` until the end.
+/// Sends `request` on a new connection and returns everything received until EOF.
 async fn exchange(listen: SocketAddr, request: &str) -> String {
     let mut client = connect(listen).await;
     send(&mut client, request).await;
     String::from_utf8(read_to_end(&mut client).await.unwrap()).unwrap()
 }
 
-/// An origin that agrees to each CONNECT, and then sends back what it gets.
+/// An origin that accepts every CONNECT and then echoes the tunnel's bytes.
 async fn tunnel_origin() -> Origin {
     Origin::new(|mut stream| {
         Box::pin(async move {
@@ -53,7 +53,7 @@ async fn tunnel_origin() -> Origin {
     .await
 }
 
-/// An origin that refuses each CONNECT and answers other requests, and the request lines that it has seen.
+/// Returns an origin that rejects CONNECT but serves other requests, and the request lines that it has received.
 async fn rejecting_origin() -> (Origin, Arc<Mutex<Vec<String>>>) {
     let received = Arc::new(Mutex::new(Vec::new()));
     let lines = Arc::clone(&received);
@@ -86,7 +86,7 @@ async fn open_tunnel(listen: SocketAddr) -> TcpStream {
 #[tokio::test]
 async fn a_connect_that_no_route_enables_is_rejected_with_501() {
     let (origin, received) = rejecting_origin().await;
-    let text = "CONNECT is for forward proxies\n";
+    let text = "CONNECT is not supported\n";
     let refused = format!(
         "HTTP/1.1 501 Not Implemented\r\nContent-Type: text/plain\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{text}",
         text.len()
@@ -116,7 +116,7 @@ async fn a_connect_becomes_a_tunnel_that_loses_no_byte() {
             assert_eq!(header_value(&head, "x-forwarded-for"), Some("127.0.0.1"), "{head}");
             assert_eq!(header_value(&head, "proxy-connection"), None, "{head}");
             let early = timeout(Duration::from_millis(50), stream.peek(&mut [0])).await;
-            assert!(early.is_err(), "nothing comes before there is a tunnel");
+            assert!(early.is_err(), "no bytes may be forwarded before the tunnel is established");
             let fields = "content-length: 5\r\ntransfer-encoding: chunked\r\nconnection: close\r\nx-far: end";
             send(&mut stream, format!("HTTP/1.1 201 Fine\r\n{fields}\r\n\r\nfirst")).await;
             let (mut read, mut write) = stream.split();
@@ -152,7 +152,7 @@ async fn a_declined_connect_keeps_the_connection_open_unless_bytes_followed_it()
         let (head, body) = read_response(&mut client).await;
         assert_eq!((status(&head), body.as_str(), header_value(&head, "connection")), (403, "no\n", None));
         send(&mut client, "GET /good HTTP/1.1\r\nHost: a\r\n\r\n").await;
-        assert_eq!(read_response(&mut client).await.1, "yes", "a route for CONNECT takes other methods, too");
+        assert_eq!(read_response(&mut client).await.1, "yes", "a CONNECT route also matches other methods");
     }
     for early in [HIDDEN, "x", "\r\n"] {
         let mut client = connect(listen).await;
@@ -269,7 +269,7 @@ async fn a_tunnel_survives_a_traffic_shift_and_closes_with_its_generation() {
     send(&mut session, "still").await;
     assert_eq!(receive(&mut session, 5).await, b"still");
     let pins = || proxy.status().iter().find(|status| status.generation == 1).map(|status| status.pins);
-    eventually("the tunnel alone is pinned", || pins() == Some(1)).await;
+    eventually("only the tunnel holds the old generation", || pins() == Some(1)).await;
     proxy.remove("web", 1, Some(Duration::from_millis(200))).unwrap();
     assert_reset(&mut session).await;
 }

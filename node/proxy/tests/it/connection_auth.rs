@@ -27,7 +27,7 @@ const NEGOTIATE: &str = "TlRMTVNTUAAB";
 const CHALLENGE: &str = "TlRMTVNTUAAC";
 const AUTHENTICATE: &str = "TlRMTVNTUAAD";
 
-/// The login on one connection of a target. The last message is the challenge's number, a dot, and the user.
+/// The NTLM state of one target connection. The final token consists of the challenge's number, a dot, and the user.
 struct Login {
     number: usize,
     is_challenged: bool,
@@ -147,7 +147,11 @@ async fn a_login_stays_with_its_client_and_closes_with_it() {
             log_in_with(&ann, header, scheme, "ann").await;
             assert_eq!(bob.get("/", &[]).await.status, 401, "{version:?}");
             log_in_with(&bob, header, scheme, "bob").await;
-            assert_eq!(ann.get("/busy", &[]).await.status, 503, "it is not retried without the login");
+            assert_eq!(
+                ann.get("/busy", &[]).await.status,
+                503,
+                "the request must not be retried on an unauthenticated connection"
+            );
             for (client, user) in [(&ann, "ann"), (&ann, "ann"), (&bob, "bob")] {
                 assert_eq!(client.get("/slow", &[]).await.body, user, "{version:?}");
             }
@@ -201,7 +205,11 @@ async fn streams_share_the_login_of_their_connection_and_an_abandoned_one_does_n
         let ann = site.client(version).await;
         let first = [("authorization", &*format!("NTLM {NEGOTIATE}"))];
         let challenges = [ann.get("/", &first).await, ann.get("/", &first).await];
-        assert_eq!(ann.get("/", &[]).await.status, 401, "it does not come between a challenge and its reply");
+        assert_eq!(
+            ann.get("/", &[]).await.status,
+            401,
+            "this request must not come between a challenge and its reply"
+        );
         for challenge in &challenges {
             assert_eq!(
                 ann.get("/", &[("authorization", &format!("NTLM {}", reply(challenge, "ann")))]).await.body,
@@ -233,7 +241,7 @@ async fn a_challenge_may_come_before_the_end_of_the_request_body() {
             ann.get("/", &[("authorization", &format!("NTLM {}", reply(&challenge, "ann")))]).await.body,
             "ann"
         );
-        eventually("it is counted", || counts.requests.load(SeqCst) == before + 2).await;
+        eventually("the request is counted", || counts.requests.load(SeqCst) == before + 2).await;
     }
 }
 
@@ -248,7 +256,7 @@ async fn a_mirror_keeps_no_connection_that_carried_a_login() {
     .await;
     let ann = site.client(Version::Http1).await;
     log_in(&ann, "ann").await;
-    eventually("both copies arrive", || mirrored.requests.load(SeqCst) == 2).await;
+    eventually("both mirrored requests arrive", || mirrored.requests.load(SeqCst) == 2).await;
     eventually("their connections close", || mirrored.with_login.load(SeqCst) == 0).await;
     assert_eq!(ann.get("/", &[]).await.body, "ann");
 }

@@ -1,4 +1,5 @@
-//! A port whose clients ask once has the kernel wait for their requests. Clients that are silent lose nothing by that.
+//! A port whose clients send one request per connection enables `TCP_DEFER_ACCEPT`. Clients that send nothing at first
+//! must still be served.
 
 use std::{net::SocketAddr, process::Command};
 
@@ -20,7 +21,7 @@ async fn serve_with_deferred_accept(origin: &Origin) -> (Proxy, AppConfig, Socke
     (proxy, app, listen)
 }
 
-/// Whether the server's end of a connection is still in its handshake.
+/// Whether the server side of a connection is still in the `SYN-RECV` state.
 fn is_deferred(client: &TcpStream) -> bool {
     let filter = format!("src {} dst {}", client.peer_addr().unwrap(), client.local_addr().unwrap());
     !Command::new("ss").args(["-Htn", "state", "syn-recv", &filter]).output().unwrap().stdout.is_empty()
@@ -34,7 +35,7 @@ async fn an_idle_client_is_served_although_its_port_closes_while_its_accept_is_d
     let mut silent = connect(listen).await;
     assert!(is_deferred(&silent));
     let late_request = async move {
-        eventually("the kernel lets go of the client", || !is_deferred(&silent)).await;
+        eventually("the kernel completes the handshake", || !is_deferred(&silent)).await;
         get(&mut silent, "/").await
     };
     let (reply, ()) = tokio::join!(late_request, proxy.shutdown(TIMEOUT));

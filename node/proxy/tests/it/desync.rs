@@ -1,7 +1,7 @@
-//! Under faults on both sides, no request is ever answered with the response to another one.
+//! Under faults on both sides, no request ever gets the response to another request.
 //!
-//! Every request has a number. The origin answers with nothing but that number, or breaks the rules in one of many
-//! ways; clients pipeline, give up and reset. `SEED=7` runs that one again.
+//! Every request has a number. The origin responds with only that number, or misbehaves in one of many ways; clients
+//! pipeline, abort and reset. `SEED=7` reproduces the run with that seed.
 
 use std::{
     net::SocketAddr,
@@ -24,7 +24,7 @@ const CLIENTS: u64 = 12;
 const CONNECTIONS: u64 = 24;
 const REQUESTS: u64 = 12;
 
-/// What the origin does with a request; the client puts it into the path.
+/// How the origin handles a request. The client selects it in the request path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum OriginBehavior {
     ContentLength,
@@ -38,9 +38,9 @@ enum OriginBehavior {
     TruncatedHead,
     TruncatedBody,
     TruncatedChunk,
-    /// Answers without having read the body, and closes.
+    /// Responds without reading the request body, and closes.
     EarlyResponse,
-    /// Sends a second response that nobody asked for.
+    /// Sends a second, unsolicited response.
     ExtraResponse,
 }
 
@@ -76,7 +76,7 @@ impl Random {
     }
 }
 
-/// A text of `bytes` bytes that only this request has.
+/// Returns a text of `bytes` bytes that is unique to this request number.
 fn marker_text(number: u64, bytes: usize) -> String {
     format!("{number:08}").repeat(bytes.div_ceil(8))[..bytes].to_owned()
 }
@@ -102,7 +102,7 @@ async fn body(stream: &mut (impl AsyncBufReadExt + Unpin), head: &str) -> std::i
     Ok(body)
 }
 
-/// Reads one message head and nothing behind it; an error if the connection ends before.
+/// Reads exactly one message head; fails if the connection ends first.
 async fn next_head(stream: &mut (impl AsyncBufReadExt + Unpin)) -> std::io::Result<String> {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
@@ -113,7 +113,7 @@ async fn next_head(stream: &mut (impl AsyncBufReadExt + Unpin)) -> std::io::Resu
     Ok(head)
 }
 
-/// Serves one connection of the proxy. An error is the end of it.
+/// Serves one upstream connection from the proxy, until it closes or fails.
 async fn serve_origin_connection(stream: TcpStream, mismatches: &AtomicUsize) -> std::io::Result<()> {
     let mut stream = BufReader::new(stream);
     loop {
@@ -172,9 +172,8 @@ async fn serve_origin_connection(stream: TcpStream, mismatches: &AtomicUsize) ->
     }
 }
 
-/// A request of any kind.
 fn random_request(number: u64, random: &mut Random) -> String {
-    // Half of them behave, so that connections live long enough to be shared.
+    // At least half of the responses are normal, so that connections live long enough to be reused.
     let behavior = if random.below(2) == 0 { random.below(2) } else { random.below(BEHAVIORS.len() as u64) };
     let path = format!("/{number}/{behavior}/{}", random.one_of([5, 600, 5000, 200_000]));
     let upload = marker_text(number, random.one_of([0, 3, 3000, 50_000]));
@@ -189,7 +188,7 @@ fn random_request(number: u64, random: &mut Random) -> String {
     }
 }
 
-/// Reads the next response: its body, and the number in it if it is from an origin.
+/// Reads the next final response. Returns its request number, if it is from the origin, and its body.
 async fn read_numbered_response(
     stream: &mut (impl AsyncBufReadExt + Unpin),
 ) -> std::io::Result<(Option<u64>, Vec<u8>)> {
@@ -201,7 +200,7 @@ async fn read_numbered_response(
     Ok((header_value(&head, "x-number").map(|number| number.parse().unwrap()), body))
 }
 
-/// Runs one connection of a client, and returns how many of its requests were answered by the origin.
+/// Runs one client connection, and returns how many of its requests got a response from the origin.
 async fn run_client_connection(listen: SocketAddr, random: &mut Random, next: &AtomicU64) -> usize {
     let (read, mut write) = connect(listen).await.into_split();
     let mut read = BufReader::new(read);
@@ -212,7 +211,7 @@ async fn run_client_connection(listen: SocketAddr, random: &mut Random, next: &A
         left -= batch;
         let numbers: Vec<u64> = (0..batch).map(|_| next.fetch_add(1, SeqCst)).collect();
         let requests: String = numbers.iter().map(|number| random_request(*number, random)).collect();
-        // Some give up in the middle of what they say, some before they have heard the answer.
+        // Some clients abort in the middle of a request, and some before they have read the response.
         let send_len = if random.below(8) == 0 { requests.len() / 2 } else { requests.len() };
         let reads_responses = random.below(8) != 0;
         keep_going = send_len == requests.len() && reads_responses;
@@ -224,8 +223,12 @@ async fn run_client_connection(listen: SocketAddr, random: &mut Random, next: &A
                     return (good, false);
                 };
                 if let Some(received_number) = received_number {
-                    assert_eq!(received_number, *number, "the answer to another request");
-                    assert_eq!(body, marker_text(received_number, body.len()).as_bytes(), "of {number}");
+                    assert_eq!(received_number, *number, "received the response to another request");
+                    assert_eq!(
+                        body,
+                        marker_text(received_number, body.len()).as_bytes(),
+                        "body of response {number}"
+                    );
                     good += 1;
                 }
             }
@@ -235,7 +238,7 @@ async fn run_client_connection(listen: SocketAddr, random: &mut Random, next: &A
             let (written, read_result) = tokio::join!(writing, reading);
             (read_result.0, read_result.1 && written.is_ok())
         } else {
-            // A client that sent half a request has no answer to wait for.
+            // A client that sent half a request has no response to wait for.
             let _gone = writing.await;
             (0, false)
         };
@@ -285,6 +288,6 @@ async fn no_request_gets_the_response_to_another_request_under_any_fault() {
     }
     let requested = usize::try_from(next.load(SeqCst)).unwrap();
     assert_eq!(mismatches.load(SeqCst), 0, "bodies that reached the origin under another number");
-    assert!(responses * 4 > requested, "too few to mean anything: {responses} of {requested}");
-    eventually("nothing is left", || proxy.status()[0].pins == 0 && proxy.connections() == 0).await;
+    assert!(responses * 4 > requested, "too few responses for a meaningful test: {responses} of {requested}");
+    eventually("all connections close", || proxy.status()[0].pins == 0 && proxy.connections() == 0).await;
 }

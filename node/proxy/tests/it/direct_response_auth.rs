@@ -1,4 +1,4 @@
-//! What an app answers itself is guarded like what its endpoints answer.
+//! Authentication, rate limits and error pages apply to direct responses as they do to upstream responses.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use flotilla_proxy::config::{
@@ -24,7 +24,7 @@ async fn basic_auth_is_required_for_every_kind_of_response() {
     let users = [("ann".to_owned(), bcrypt::hash("secret", 4).unwrap())].into();
     let (_proxy, listen) = serve_http_app(&origin, |app| {
         let default = app.pools["default"].clone();
-        // Without a pool named `default` nobody takes requests that no route claims.
+        // Without a pool named `default`, requests that match no route get a 404.
         app.pools = [("own".to_owned(), default)].into();
         app.routes = routes();
         app.routes[2].to = RouteTo::Pool("own".into());
@@ -151,5 +151,5 @@ async fn custom_error_pages_are_served_except_to_grpc_clients() {
     for _ in 0..5 {
         assert_eq!(get(&mut client, "/bad").await, (500, "<p>sorry</p>".into()));
     }
-    assert!(origin.accepted() <= before + 1, "the connection to the origin is used again");
+    assert!(origin.accepted() <= before + 1, "the upstream connection is reused");
 }

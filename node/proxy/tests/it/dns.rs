@@ -1,4 +1,4 @@
-//! Names whose addresses change while sessions and requests are under way.
+//! Host names whose DNS records change while sessions and requests are in progress.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -20,18 +20,18 @@ const SESSIONS: usize = 50;
 const FIRST: &str = "127.0.0.1";
 const SECOND: &str = "127.0.0.2";
 
-/// Listeners at the same port of two addresses.
+/// Binds listeners to the same port on two addresses.
 async fn same_port_listeners() -> [TcpListener; 2] {
     loop {
         let one = TcpListener::bind((FIRST, 0)).await.unwrap();
-        // Somebody else may have it.
+        // The port may already be in use on the second address.
         if let Ok(other) = TcpListener::bind((SECOND, one.local_addr().unwrap().port())).await {
             return [one, other];
         }
     }
 }
 
-/// An app in front of `web.test`, which is looked up about ten times a second.
+/// An app whose target is `web.test`, which is resolved about ten times per second.
 struct DnsFixture {
     proxy: Proxy,
     listen: SocketAddr,
@@ -67,7 +67,7 @@ impl DnsFixture {
     }
 }
 
-/// Sends something on every session, and returns how many do not give it back.
+/// Sends data on every session, and returns how many sessions do not echo it.
 async fn count_broken(sessions: &mut [TcpStream], round: u8) -> usize {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let mut broken = 0;
@@ -85,7 +85,7 @@ async fn open_sessions(listen: SocketAddr) -> Vec<TcpStream> {
     for _ in 0..SESSIONS {
         sessions.push(connect(listen).await);
     }
-    assert_eq!(count_broken(&mut sessions, b'0').await, 0, "at the beginning");
+    assert_eq!(count_broken(&mut sessions, b'0').await, 0, "new sessions must work");
     sessions
 }
 
@@ -104,7 +104,7 @@ async fn no_session_breaks_when_addresses_are_added_and_removed() {
     let mut held = open_sessions(fixture.listen).await;
     assert_eq!((first.accepted(), second.accepted()), (SESSIONS, 0));
     let mut breaks = 0;
-    // The address goes, comes back beside another one, goes again, and changes places.
+    // The first address is replaced, added back beside the second, removed again, and finally replaces the second.
     let (mut of_first, mut of_second) = (SESSIONS, 0);
     for (round, addresses) in (b'1'..).zip([SECOND, "127.0.0.1 127.0.0.2", SECOND, FIRST]) {
         fixture.set_addresses(addresses).await;
@@ -114,19 +114,20 @@ async fn no_session_breaks_when_addresses_are_added_and_removed() {
             FIRST => of_first += SESSIONS,
             SECOND => of_second += SESSIONS,
             _ => {
-                // Each of two workers takes its own turns.
+                // Each of the two workers has its own round robin.
                 let new = (first.accepted() - of_first, second.accepted() - of_second);
                 assert!(new.0 + new.1 == SESSIONS && new.0.abs_diff(new.1) <= 2, "{new:?}");
                 (of_first, of_second) = (first.accepted(), second.accepted());
             }
         }
-        assert_eq!((first.accepted(), second.accepted()), (of_first, of_second), "new ones, {addresses}");
+        assert_eq!((first.accepted(), second.accepted()), (of_first, of_second), "new sessions, {addresses}");
         held.append(&mut fresh);
     }
-    // When the name server fails, the last addresses stay.
+    // When the DNS server fails, the last known addresses stay in use.
     let queries_before = fixture.dns_server.questions();
     fixture.dns_server.fail("web.test");
-    eventually("it was asked and failed", || fixture.dns_server.questions() > queries_before + 4).await;
+    eventually("several DNS queries have failed", || fixture.dns_server.questions() > queries_before + 4)
+        .await;
     breaks += count_broken(&mut held, b'9').await;
     assert_eq!(held.len(), 5 * SESSIONS);
     assert_eq!(breaks, 0);

@@ -1,4 +1,4 @@
-//! Hosts with addresses of both families: which is used, and what becomes of sessions when one leads nowhere.
+//! Hosts with IPv4 and IPv6 addresses: which family is used, and how sessions fall back when one is unreachable.
 
 use std::{
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -20,26 +20,26 @@ use tokio::{
 
 use crate::{name_server::NameServer, support::*};
 
-/// The delay of RFC 8305 §5, as the proxy has it.
+/// The proxy's Connection Attempt Delay (RFC 8305 §5).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
-/// Listeners at the same port of 127.0.0.1 and ::1. `backlog` connections may wait at the second one.
+/// Binds listeners to the same port on 127.0.0.1 and ::1. `backlog` applies to the IPv6 listener.
 pub(crate) async fn dual_stack_listeners(backlog: u32) -> (TcpListener, TcpListener) {
     loop {
         let v4 = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let v6 = TcpSocket::new_v6().unwrap();
-        // Somebody else may have it.
+        // The port may already be in use on ::1.
         if v6.bind((Ipv6Addr::LOCALHOST, v4.local_addr().unwrap().port()).into()).is_ok() {
             return (v4, v6.listen(backlog).unwrap());
         }
     }
 }
 
-/// A listener with `backlog` that answers nobody any more, for as long as this is kept.
+/// Fills the accept queue of `listener`, so that it drops new SYNs. The caller must keep the returned connections.
 pub(crate) async fn black_hole(listener: &TcpListener, backlog: u32) -> Vec<TcpStream> {
     let address = listener.local_addr().unwrap();
     let port = format!(":{:04X}", address.port());
-    // Linux drops what comes when more wait than may (`sk_acceptq_is_full`).
+    // Linux drops SYNs while the accept queue exceeds the backlog (`sk_acceptq_is_full`).
     let waiting = || {
         tcp6_sockets()
             .into_iter()
@@ -51,7 +51,7 @@ pub(crate) async fn black_hole(listener: &TcpListener, backlog: u32) -> Vec<TcpS
     while waiting() <= backlog {
         let before = waiting();
         queued.push(connect(address).await);
-        eventually("it waits to be accepted", || waiting() > before).await;
+        eventually("the connection is in the accept queue", || waiting() > before).await;
     }
     queued
 }
@@ -61,7 +61,7 @@ struct SocketEntry {
     local: String,
     remote: String,
     state: String,
-    /// Receive queue; for a listener it is the number of connections that wait to be accepted.
+    /// Length of the receive queue; for a listener, the number of connections in the accept queue.
     rx_queue: u32,
 }
 
@@ -75,13 +75,13 @@ fn tcp6_sockets() -> Vec<SocketEntry> {
     std::fs::read_to_string("/proc/net/tcp6").unwrap().lines().skip(1).map(row).collect()
 }
 
-/// Whether somebody is connecting to that port by IPv6.
+/// Whether an IPv6 connection to `port` is in the SYN_SENT state.
 fn is_connecting(port: u16) -> bool {
     let port = format!(":{port:04X}");
     tcp6_sockets().iter().any(|row| row.state == "02" && row.remote.ends_with(&port))
 }
 
-/// An app in front of the name `web.test`, which has an address of each family. Returns once the name is resolved.
+/// Serves an app whose target is `web.test`, which has an IPv4 and an IPv6 address. Returns once it is resolved.
 pub(crate) async fn start_dual_stack_proxy(
     protocol: Protocol,
     origin: SocketAddr,
@@ -97,8 +97,7 @@ pub(crate) async fn start_dual_stack_proxy(
     let (mut config, listen) = app(protocol, &[]);
     let pool = config.pools.get_mut("default").unwrap();
     pool.targets = vec![TargetConfig::new(format!("web.test:{}", origin.port()), 100)];
-    // This is far beyond the patience of a test, so a session that waits for the family that leads nowhere fails the
-    // test.
+    // Far longer than the test's timeouts, so a session that waits for the unreachable family fails the test.
     config.timeouts.connect = Duration::from_secs(120);
     change(&mut config);
     serve(&proxy, &config).await;
@@ -108,7 +107,7 @@ pub(crate) async fn start_dual_stack_proxy(
     (proxy, listen, server)
 }
 
-/// The ways in which an app may write a target with addresses of both families.
+/// The ways to configure a dual-stack target: all addresses, the first address, or an SRV record.
 const TARGET_FORMS: [fn(&mut AppConfig); 3] = [
     |_| (),
     |app| app.pools.get_mut("default").unwrap().resolve.mode = ResolveMode::First,
@@ -153,13 +152,12 @@ async fn check_ipv4_fallback(target_form: fn(&mut AppConfig)) {
     let (proxy, listen, _server) = start_dual_stack_proxy(Tcp, v4.address, target_form).await;
     let start = Instant::now();
     assert_eq!(read_to_end(&mut connect(listen).await).await.unwrap(), b"four");
-    // The answer did not come sooner, because IPv6 had its time. A timer may be a millisecond early by our clock.
+    // IPv6 was tried first, for the whole attempt delay. A timer may fire a millisecond early by the test's clock.
     assert!(start.elapsed() > ATTEMPT_DELAY - Duration::from_millis(10), "{:?}", start.elapsed());
-    eventually("the attempt that lost is closed", || !is_connecting(v4.address.port())).await;
-    // The next clients do not wait, because the family that was silent is not even tried. That shows because it would
-    // answer now.
+    eventually("the losing connection attempt is closed", || !is_connecting(v4.address.port())).await;
+    // Later clients are not delayed, because IPv6 is no longer tried. If it were, it would succeed from now on.
     let v6 = Origin::on(v6, greeter("six"));
-    eventually("it answers", || v6.accepted() == queued.len()).await;
+    eventually("the IPv6 origin has emptied its accept queue", || v6.accepted() == queued.len()).await;
     for _ in 0..20 {
         assert_eq!(read_to_end(&mut connect(listen).await).await.unwrap(), b"four");
     }
@@ -203,7 +201,7 @@ async fn both_families_of_an_srv_host_are_tried_before_another_host() {
     let pool = config.pools.get_mut("default").unwrap();
     pool.targets = vec![TargetConfig::new("srv:_app._tcp.test".to_owned(), 100)];
     pool.balance = BalanceConfig { strategy: "round_robin".to_owned(), ..BalanceConfig::default() };
-    // The first endpoint refuses each time, and stays the first choice.
+    // Disables ejection, so the first endpoint stays the first choice although it refuses every connection.
     pool.outlier.consecutive_failures = 0;
     serve(&proxy, &config).await;
     eventually("resolved", || proxy.status()[0].targets[0].endpoints.len() == 3).await;
@@ -224,7 +222,7 @@ async fn a_session_fails_when_one_family_times_out_and_the_other_refuses() {
     let (proxy, listen, _server) =
         start_dual_stack_proxy(Tcp, address, |config| config.timeouts.connect = timeout).await;
     assert_reset_at(listen).await;
-    eventually("it counts as unreached", || proxy.status()[0].tally.unreached == 1).await;
+    eventually("the session is counted as unreached", || proxy.status()[0].tally.unreached == 1).await;
     eventually("nothing is in flight", || proxy.status()[0].pins == 0).await;
     assert!(!is_connecting(address.port()));
 }

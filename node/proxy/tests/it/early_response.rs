@@ -1,4 +1,4 @@
-//! Responses that reach an HTTP/2 client while it still uploads.
+//! Responses that reach an HTTP/2 client while it is still uploading.
 
 use std::{sync::Arc, time::Duration};
 
@@ -100,7 +100,7 @@ async fn a_rejected_upload_is_discarded_for_a_limited_time_and_size_before_its_r
         let mut upload = Upload::start(listen, Some(9)).await;
         upload.receive_until(|_| false).await;
         assert_eq!((&upload.body[..], upload.is_complete, upload.reset), (&b"who"[..], true, Some(0)));
-        assert!(start.elapsed() >= Duration::from_secs(1), "the reset follows at once");
+        assert!(start.elapsed() >= Duration::from_secs(1), "the reset was sent too early");
     };
     let endless = async {
         let mut upload = Upload::start(listen, None).await;
@@ -175,7 +175,7 @@ async fn curl_reports_an_early_error_from_the_target_and_from_the_proxy() {
     }
 }
 
-/// The client has its response before the first byte of its upload, and closes its socket after the last.
+/// The client receives the response before it starts the upload, and closes its socket after the last byte.
 async fn check_close_after_upload(network: Network, length: usize, has_content_length: bool) {
     let (report, mut reports) = mpsc::channel(1);
     let origin = Origin::new(move |mut stream| {
@@ -201,7 +201,7 @@ async fn check_close_after_upload(network: Network, length: usize, has_content_l
     upload.end().await;
     drop(upload);
     let received = timeout(TIMEOUT, reports.recv()).await;
-    assert_eq!(received, Ok(Some(length)), "{network:?}, announced: {has_content_length}");
+    assert_eq!(received, Ok(Some(length)), "{network:?}, with content-length: {has_content_length}");
 }
 
 #[tokio::test]

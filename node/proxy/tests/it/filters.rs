@@ -1,4 +1,4 @@
-//! WebAssembly filters between real clients and a real endpoint. Those of the public SDK are in the tests of the fleet.
+//! WebAssembly filters between real clients and a real endpoint. The fleet tests cover filters built with the public SDK.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -15,7 +15,7 @@ use crate::{
     tls_support::{TestCa, tls},
 };
 
-/// Functions that the filters of these tests import, and what every filter has.
+/// The imports, data and exports that all test filters share.
 const COMMON: &str = r#"
     (import "env" "proxy_add_header_map_value" (func $add (param i32 i32 i32 i32 i32) (result i32)))
     (import "env" "proxy_remove_header_map_value" (func $remove (param i32 i32 i32) (result i32)))
@@ -34,28 +34,28 @@ const COMMON: &str = r#"
     (func (export "malloc") (param i32) (result i32) i32.const 4096)
 "#;
 
-/// Adds a field to requests and responses.
+/// Adds a header to requests and responses.
 const ADD_HEADER: &str = r#"
     (func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32)
         (call $add (i32.const 0) (i32.const 0) (i32.const 6) (i32.const 32) (i32.const 7)))
     (func (export "proxy_on_response_headers") (param i32 i32 i32) (result i32)
         (call $add (i32.const 2) (i32.const 0) (i32.const 6) (i32.const 32) (i32.const 7)))"#;
 
-/// Makes a PUT of every request, or breaks off.
+/// Changes the method of every request to PUT, and traps if that fails.
 const SET_METHOD_PUT: &str = r#"
     (data (i32.const 80) ":method") (data (i32.const 96) "PUT")
     (func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32)
         (if (call $replace (i32.const 0) (i32.const 80) (i32.const 7) (i32.const 96) (i32.const 3)) (then unreachable))
         i32.const 0)"#;
 
-/// Breaks off if a request has the field `x-word`.
+/// Traps if a request has the header `x-word`.
 const TRAP_ON_HEADER: &str = r#"
     (func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32)
         (if (i32.eqz (call $get (i32.const 0) (i32.const 0) (i32.const 6) (i32.const 64) (i32.const 68)))
             (then unreachable))
         i32.const 0)"#;
 
-/// Holds bodies back until they are complete, and puts `changed` in their place.
+/// Buffers each body until it is complete, and replaces it with `changed`.
 const REPLACE_BODY: &str = r#"
     (func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32)
         (call $remove (i32.const 0) (i32.const 16) (i32.const 14)))
@@ -83,7 +83,7 @@ async fn start_with_filters(origin: &Origin, filters: Vec<FilterConfig>) -> (Pro
     serve_http_app(origin, |app: &mut AppConfig| app.filters = filters).await
 }
 
-/// Answers each request with its method, its framing and its body.
+/// An origin that echoes each request body with its chunk framing, in the response body and in `X-Got`.
 async fn echo_origin() -> Origin {
     Origin::new(|mut stream| {
         Box::pin(async move {
@@ -194,7 +194,7 @@ async fn a_module_that_is_not_a_filter_is_rejected_before_serving() {
     let module = FilterModule::new(&b"\0asm\x01\0\0\0"[..]);
     config.filters = vec![FilterConfig { module, ..filter("guard", "", FilterFailure::Open) }];
     let error = proxy.prepare(config).await.unwrap_err().to_string();
-    assert!(error.contains("filter `guard`: it is no filter"), "{error}");
+    assert!(error.contains("filter `guard`: not a proxy-wasm filter"), "{error}");
 }
 
 /// A headers callback that sets one header, and traps on an error as the Rust SDK does. `side`: `request` or `response`.
@@ -291,7 +291,7 @@ async fn a_wrong_content_length_never_breaks_the_framing() {
             + body_callbacks()
     };
     let (_proxy, zero) = start_with_filter(&origin, &with_length("0")).await;
-    // The HTTP/2 client announces no length, so its body is forwarded chunked.
+    // The HTTP/2 client sends no content-length, so its body is forwarded chunked.
     for (version, echoed) in BOTH_VERSIONS.into_iter().zip(["a body", "6\r\na body\r\n0\r\n\r\n"]) {
         assert_eq!(send_request(version, unchanged, post(b"a body")).await.text(), echoed);
         assert_eq!(
@@ -387,7 +387,7 @@ async fn requests_wait_for_a_slow_filter_to_restart_and_are_filtered() {
 
 #[tokio::test]
 async fn timers_run_without_requests_even_after_a_trap_and_a_traffic_shift() {
-    // Calls the pool on a timer, and traps at the response. Each connection to the origin is thus another instance.
+    // Calls the pool from a timer and traps on the response, so each connection to the origin is from a new instance.
     let functions = r#"(data (i32.const 128) "default")
         (data (i32.const 144) "\03\00\00\00\07\00\00\00\03\00\00\00\05\00\00\00\01\00\00\00\0a\00\00\00\01\00\00\00"
             ":method\00GET\00:path\00/\00:authority\00a\00")
@@ -409,7 +409,7 @@ async fn timers_run_without_requests_even_after_a_trap_and_a_traffic_shift() {
     let (mut config, _) = app(Protocol::Http, &[old.address]);
     config.filters = vec![filter("polls", functions, FilterFailure::Closed)];
     serve(&proxy, &config).await;
-    eventually("a second instance calls", || old.accepted() >= 2).await;
+    eventually("a second instance calls the origin", || old.accepted() >= 2).await;
     config.generation += 1;
     config.pools.insert("default".to_owned(), pool(&[new.address]));
     serve(&proxy, &config).await;

@@ -1,4 +1,4 @@
-//! Flow control in HTTP/2 and HTTP/3: windows grow on a long link, and no stream blocks another.
+//! Flow control in HTTP/2 and HTTP/3: windows grow on a high-latency link, and no stream blocks another.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -24,7 +24,7 @@ use crate::{
     tls_support::{TestCa, tls},
 };
 
-/// More than a link carries at once with the initial window of 64 KiB.
+/// More bytes than can be in flight with the initial window of 64 KiB.
 const GROWN_WINDOW_BYTES: usize = 128 << 10;
 /// The window of the test's own peers, which never limits a transfer.
 const PEER_WINDOW: u32 = 32 << 20;
@@ -114,14 +114,11 @@ impl Client {
                 }
             }
         };
-        assert_eq!(
-            timeout(TRANSFER_TIMEOUT, transfer).await.expect("the transfer ends in time"),
-            (200, down)
-        );
+        assert_eq!(timeout(TRANSFER_TIMEOUT, transfer).await.expect("the transfer timed out"), (200, down));
     }
 }
 
-/// Reads a request body, and responds with as many bytes as the path says.
+/// Reads a request body, and responds with the number of bytes given in the path.
 async fn respond(stream: &mut TcpStream, head: &str) {
     let length = header_value(head, "content-length").map_or(0, |length| length.parse().unwrap());
     stream.read_exact(&mut vec![0; length]).await.unwrap();
@@ -211,7 +208,7 @@ async fn the_window_of_a_distant_target_grows_and_a_client_that_stops_reading_bl
     assert_eq!(target.accepted(), 1);
 }
 
-/// The target reads no upload before all have started, and then one to its end before the others.
+/// The target waits until all uploads have started, and then reads one completely before it reads the others.
 async fn check_unread_uploads(version: Version, network: Network, uploads: usize, bytes: usize) {
     let (started, last_done) = (Arc::new(Barrier::new(uploads)), Arc::new(Barrier::new(uploads)));
     let target = Origin::new(move |mut stream| {
@@ -233,7 +230,7 @@ async fn check_unread_uploads(version: Version, network: Network, uploads: usize
     join_all((0..uploads).map(|_| client.transfer(bytes, 1))).await;
 }
 
-/// The proxy forwards one upload at a time, and reads nothing of the others meanwhile.
+/// The proxy forwards one upload at a time, and does not read the others meanwhile.
 async fn check_queued_uploads(version: Version, network: Network, uploads: usize, bytes: usize) {
     let target = http1_target().await;
     let server = Server::new(proxy(), target.address, |app| {
@@ -256,7 +253,7 @@ async fn queued_uploads_do_not_block_the_one_that_is_forwarded() {
 
 #[tokio::test]
 async fn uploads_that_a_target_does_not_read_do_not_block_the_one_that_it_reads() {
-    // Each is larger than the socket buffers on the way to the target.
+    // Each upload is larger than the socket buffers on the path to the target.
     for version in [Version::Http2, Version::Http3] {
         check_unread_uploads(version, Network::Loopback, 6, 6 << 20).await;
     }

@@ -1,4 +1,4 @@
-//! HTTP/2 frame by frame, for what no client library would send.
+//! Raw HTTP/2 frames, for sending what no client library would.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -29,13 +29,13 @@ pub(crate) const END_HEADERS: u8 = 4;
 pub(crate) const PADDED: u8 = 8;
 pub(crate) const PRIORITIZED: u8 = 0x20;
 
-/// A frame as it is on the wire (RFC 9113 §4.1).
+/// Encodes a frame (RFC 9113 §4.1).
 pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
-/// A header list as literals that are not indexed (RFC 7541 §6.2.2), whatever is in them.
+/// Encodes headers as literals without indexing (RFC 7541 §6.2.2). They are not validated.
 pub(crate) fn header_block(fields: &[(&str, &str)]) -> Vec<u8> {
     let text = |text: &str| {
         // Lengths of more than seven bits are not needed here.
@@ -45,32 +45,32 @@ pub(crate) fn header_block(fields: &[(&str, &str)]) -> Vec<u8> {
     fields.iter().flat_map(|(name, value)| [vec![0], text(name), text(value)].concat()).collect()
 }
 
-/// The header list of a GET of `path`, and then these fields.
+/// The header block of a GET request for `path`, followed by the headers in `more`.
 pub(crate) fn get_header_block(path: &str, more: &[(&str, &str)]) -> Vec<u8> {
     let get = [(":method", "GET"), (":scheme", "http"), (":path", path), (":authority", "a")];
     header_block(&[&get, more].concat())
 }
 
-/// The header list of a POST to `path`, and then these fields.
+/// The header block of a POST request to `path`, followed by the headers in `more`.
 pub(crate) fn post_header_block(path: &str, more: &[(&str, &str)]) -> Vec<u8> {
     let post = [(":method", "POST"), (":scheme", "http"), (":path", path), (":authority", "a")];
     header_block(&[&post, more].concat())
 }
 
-/// How the other side reacts to what was sent.
+/// How the peer reacted to the frames that were sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// GOAWAY with this code, or the end of the connection without one (0 then).
+    /// GOAWAY with this error code; 0 if the connection was closed without GOAWAY.
     Connection(u32),
     /// RST_STREAM with this code.
     Stream(u32),
     Status(u16),
-    /// The connection goes on: a PING was answered, and nothing else came before.
+    /// The connection is still open: a PING ACK arrived before any other outcome.
     Alive,
     TimedOut,
 }
 
-/// An HTTP/2 connection after the exchange of prefaces.
+/// An HTTP/2 connection that is read and written frame by frame.
 pub(crate) struct RawH2Conn(pub(crate) TcpStream);
 
 impl RawH2Conn {
@@ -80,24 +80,27 @@ impl RawH2Conn {
         RawH2Conn(stream)
     }
 
-    /// Sends bytes. Errors are ignored, because the next read shows whether the other side has ended.
+    /// Sends bytes. Errors are ignored, because the next read shows whether the peer has closed the connection.
     pub(crate) async fn send(&mut self, bytes: &[u8]) {
         let _ended = self.0.write_all(bytes).await;
     }
 
-    /// Reads the next frame: its kind, flags, stream and payload. `None` at the end of the connection.
+    /// Reads the next frame: its type, flags, stream ID and payload. Returns `None` once the connection is closed.
     pub(crate) async fn read_frame(&mut self) -> Option<(u8, u8, u32, Vec<u8>)> {
         let mut header = [0; 9];
-        let read = timeout(TIMEOUT, self.0.read_exact(&mut header)).await.expect("a frame in time");
+        let read =
+            timeout(TIMEOUT, self.0.read_exact(&mut header)).await.expect("timed out waiting for a frame");
         read.ok()?;
         let [a, b, c, kind, flags, s, t, u, v] = header;
         let mut payload = vec![0; usize::from(a) << 16 | usize::from(b) << 8 | usize::from(c)];
-        timeout(TIMEOUT, self.0.read_exact(&mut payload)).await.expect("a frame in time").ok()?;
+        timeout(TIMEOUT, self.0.read_exact(&mut payload))
+            .await
+            .expect("timed out waiting for a frame")
+            .ok()?;
         Some((kind, flags, u32::from_be_bytes([s, t, u, v]), payload))
     }
 
-    /// Waits for whichever comes first: an end, a reset or an answer. With `until_pong` the answer to a PING counts as
-    /// well.
+    /// Waits for the first GOAWAY, close, RST_STREAM or response. With `until_ping_ack`, a PING ACK counts as well.
     pub(crate) async fn outcome(&mut self, until_ping_ack: bool) -> Outcome {
         let all = async {
             loop {
@@ -118,10 +121,9 @@ impl RawH2Conn {
     }
 }
 
-/// The status at the beginning of a header list. The dynamic table is taken to be empty before it (RFC 7541, appendix
-/// A).
+/// Decodes the `:status` at the start of a header block, assuming an empty dynamic table (RFC 7541, appendix A).
 fn decode_status(block: &[u8]) -> u16 {
-    // A change of the table size may come first.
+    // A dynamic table size update may come first.
     let block = match block {
         [first, rest @ ..] if first & 31 == 31 && first >> 5 == 1 => {
             &rest[rest.iter().position(|byte| byte >> 7 == 0).unwrap() + 1..]
@@ -132,7 +134,7 @@ fn decode_status(block: &[u8]) -> u16 {
     match block {
         [indexed @ 0x88..=0x8e, ..] => [200, 204, 206, 304, 400, 404, 500][usize::from(indexed - 0x88)],
         [_, 3, a, b, c, ..] => std::str::from_utf8(&[*a, *b, *c]).unwrap().parse().unwrap(),
-        // Three digits that all have five bits in the Huffman code (RFC 7541, appendix B), or one of six.
+        // Three Huffman-coded digits of five or six bits each (RFC 7541, appendix B).
         [_, length, coded @ ..] if length & 0x80 != 0 => {
             let coded = &coded[..usize::from(length & 0x7f)];
             let mut bits = coded.iter().flat_map(|byte| (0..8).rev().map(move |bit| byte >> bit & 1));

@@ -1,4 +1,4 @@
-//! gRPC as its own library speaks it, through the proxy: tonic on both sides.
+//! gRPC through the proxy, with tonic as both client and server.
 
 use std::{
     convert::Infallible,
@@ -51,11 +51,11 @@ fn test_message(number: u64, text: impl Into<String>) -> TestMessage {
 
 type MessageStream = Pin<Box<dyn Stream<Item = Result<TestMessage, Status>> + Send>>;
 
-/// The gRPC service of the tests: `Say` answers once, `List` counts up to a number, `Chat` answers each note as it
-/// comes, `Wait` answers when it is let, `Fail` has a status and no answer.
+/// The gRPC service of the tests: `Say` responds once, `List` streams a given number of messages, `Chat` responds to
+/// each message, `Wait` responds once `released` is set, and `Fail` returns an error status without a message.
 #[derive(Clone, Default)]
 struct TestService {
-    /// Number of calls whose client has gone.
+    /// Number of calls that were cancelled before they completed.
     cancelled: Arc<AtomicUsize>,
     waiting: Arc<AtomicUsize>,
     released: Arc<AtomicBool>,
@@ -65,7 +65,7 @@ impl NamedService for TestService {
     const NAME: &'static str = "test.Talk";
 }
 
-/// Counts a call that is dropped before its end.
+/// Counts a call as cancelled if it is dropped before it completes.
 struct CancelGuard(Arc<AtomicUsize>, bool);
 
 impl CancelGuard {
@@ -102,7 +102,7 @@ impl TestService {
                 guard.disarm();
                 return None;
             }
-            // Without this the stream could run ahead for ever although the client has gone.
+            // Without this yield, the stream could run forever after the client has disconnected.
             tokio::task::yield_now().await;
             Some((Ok(test_message(number, "x".repeat(1000))), (number + 1, guard)))
         }))
@@ -258,7 +258,9 @@ async fn unary(
     request: Request<TestMessage>,
 ) -> Result<Response<TestMessage>, Status> {
     client.ready().await.map_err(|error| Status::unavailable(format!("no connection: {error}")))?;
-    timeout(TIMEOUT, client.unary(request, path(call), Codec::default())).await.expect("an answer in time")
+    timeout(TIMEOUT, client.unary(request, path(call), Codec::default()))
+        .await
+        .expect("timed out waiting for a response")
 }
 
 #[tokio::test]
@@ -268,13 +270,13 @@ async fn calls_of_every_kind_are_proxied_with_their_status() {
         let link = network.tcp(fixture.listen);
         fixture.listen = link.address;
         let mut client = fixture.client().await;
-        // Unary, with fields both ways.
+        // A unary call, with metadata in both directions.
         let mut request = Request::new(test_message(1, "hello"));
         request.metadata_mut().insert("x-who", "me".parse().unwrap());
         let response = unary(&mut client, "/test.Talk/Say", request).await.unwrap();
         assert_eq!(response.metadata().get("x-served").unwrap(), "yes");
         assert_eq!(response.into_inner(), test_message(2, "hello me "));
-        // A status without an answer, with all it has.
+        // An error status without a response message keeps its code, text and details.
         let status =
             unary(&mut client, "/test.Talk/Fail", Request::new(test_message(0, ""))).await.unwrap_err();
         assert_eq!(
@@ -284,38 +286,49 @@ async fn calls_of_every_kind_are_proxied_with_their_status() {
         let status =
             unary(&mut client, "/test.Talk/Nothing", Request::new(test_message(0, ""))).await.unwrap_err();
         assert_eq!((status.code(), status.message()), (Code::Unimplemented, "no such call"));
-        // A stream of the server, far larger than any window.
+        // A server stream that is far larger than any window.
         client.ready().await.unwrap();
         let list = client.server_streaming(
             Request::new(test_message(500, "")),
             path("/test.Talk/List"),
             Codec::default(),
         );
-        let mut list = timeout(TIMEOUT, list).await.expect("an answer in time").unwrap().into_inner();
+        let mut list =
+            timeout(TIMEOUT, list).await.expect("timed out waiting for a response").unwrap().into_inner();
         for number in 0..500 {
-            let next = timeout(TIMEOUT, list.message()).await.expect("a note in time").unwrap().unwrap();
+            let next = timeout(TIMEOUT, list.message())
+                .await
+                .expect("timed out waiting for a message")
+                .unwrap()
+                .unwrap();
             assert_eq!((next.number, next.text.len()), (number, 1000));
         }
         assert_eq!(list.message().await.unwrap(), None);
         assert!(list.trailers().await.unwrap().is_some());
-        // Both ways: each note is answered before the next one is sent.
+        // A bidirectional stream: each message gets its response before the next one is sent.
         let (send, messages) = message_channel(4);
         client.ready().await.unwrap();
         let chat = client.streaming(Request::new(messages), path("/test.Talk/Chat"), Codec::default());
-        let mut chat = timeout(TIMEOUT, chat).await.expect("an answer in time").unwrap().into_inner();
+        let mut chat =
+            timeout(TIMEOUT, chat).await.expect("timed out waiting for a response").unwrap().into_inner();
         for number in [1, 2, 3] {
             send.send(test_message(number, "n")).await.unwrap();
-            let next = timeout(TIMEOUT, chat.message()).await.expect("a note in time").unwrap().unwrap();
+            let next = timeout(TIMEOUT, chat.message())
+                .await
+                .expect("timed out waiting for a message")
+                .unwrap()
+                .unwrap();
             assert_eq!(next, test_message(number * 2, "n"));
         }
-        // The status of a stream comes behind what it has said.
+        // The status of a stream follows its messages.
         send.send(test_message(13, "")).await.unwrap();
-        let status = timeout(TIMEOUT, chat.message()).await.expect("an end in time").unwrap_err();
+        let status =
+            timeout(TIMEOUT, chat.message()).await.expect("timed out waiting for the status").unwrap_err();
         assert_eq!((status.code(), status.message()), (Code::OutOfRange, "not 13"));
     }
 }
 
-/// A bounded queue as a stream.
+/// Returns a bounded channel whose receiver is a stream.
 fn message_channel(
     capacity: usize,
 ) -> (tokio::sync::mpsc::Sender<TestMessage>, impl Stream<Item = TestMessage> + Send + 'static) {
@@ -333,13 +346,14 @@ async fn a_deadline_is_propagated_and_enforced() {
     let mut request = Request::new(test_message(1, "by"));
     request.set_timeout(Duration::from_secs(30));
     let text = unary(&mut client, "/test.Talk/Say", request).await.unwrap().into_inner().text;
-    assert!(text.starts_with("by  ") && text.len() > 4, "the server is told of the deadline: {text:?}");
+    assert!(text.starts_with("by  ") && text.len() > 4, "the server must receive the deadline: {text:?}");
     let mut request = Request::new(test_message(1, ""));
     request.set_timeout(Duration::from_millis(200));
     let status = unary(&mut client, "/test.Talk/Wait", request).await.unwrap_err();
     assert!(matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled), "{status}");
-    eventually("the server has given up as well", || fixture.service.cancelled.load(SeqCst) == 1).await;
-    // The connection is as good as before.
+    eventually("the call is also cancelled at the server", || fixture.service.cancelled.load(SeqCst) == 1)
+        .await;
+    // The connection is still usable.
     unary(&mut client, "/test.Talk/Say", Request::new(test_message(1, ""))).await.unwrap();
 }
 
@@ -348,26 +362,28 @@ async fn a_cancelled_call_is_cancelled_at_the_server() {
     for is_secure in [false, true] {
         let fixture = Fixture::new(is_secure).await;
         let mut client = fixture.client().await;
-        // Before the answer.
+        // Cancelled before the response.
         let mut cancelled_client = client.clone();
         let mut call = JoinSet::new();
         call.spawn(async move {
             unary(&mut cancelled_client, "/test.Talk/Wait", Request::new(test_message(1, ""))).await
         });
-        eventually("the call is there", || fixture.service.waiting.load(SeqCst) == 1).await;
+        eventually("the call reaches the server", || fixture.service.waiting.load(SeqCst) == 1).await;
         call.abort_all();
-        eventually("the server has given up", || fixture.service.cancelled.load(SeqCst) == 1).await;
-        // In the middle of it.
+        eventually("the call is cancelled at the server", || fixture.service.cancelled.load(SeqCst) == 1)
+            .await;
+        // Cancelled in the middle of the response.
         client.ready().await.unwrap();
         let list = client.server_streaming(
             Request::new(test_message(u64::MAX, "")),
             path("/test.Talk/List"),
             Codec::default(),
         );
-        let mut list = timeout(TIMEOUT, list).await.expect("an answer in time").unwrap().into_inner();
+        let mut list =
+            timeout(TIMEOUT, list).await.expect("timed out waiting for a response").unwrap().into_inner();
         assert_eq!(list.message().await.unwrap().unwrap().number, 0);
         drop(list);
-        eventually("the server has given up the stream", || fixture.service.cancelled.load(SeqCst) == 2)
+        eventually("the stream is cancelled at the server", || fixture.service.cancelled.load(SeqCst) == 2)
             .await;
         unary(&mut client, "/test.Talk/Say", Request::new(test_message(1, ""))).await.unwrap();
     }
@@ -404,13 +420,13 @@ async fn no_call_is_lost_while_generations_shift_and_the_port_drains() {
         app.pools.get_mut("default").unwrap().protocol = UpstreamProtocol::Http2;
         serve(&fixture.proxy, &app).await;
         let before = done.load(SeqCst);
-        eventually("calls go on", || done.load(SeqCst) > before + 16).await;
+        eventually("more calls complete", || done.load(SeqCst) > before + 16).await;
     }
     stop.store(true, SeqCst);
     while let Some(caller) = callers.join_next().await {
         caller.unwrap();
     }
-    // Calls that are still unanswered when the node stops.
+    // Calls that are still in flight when the proxy shuts down.
     let mut waiting = JoinSet::new();
     for number in 0..8 {
         let mut client = fixture.client().await;
@@ -419,7 +435,7 @@ async fn no_call_is_lost_while_generations_shift_and_the_port_drains() {
         });
     }
     let count = || fixture.service.waiting.load(SeqCst) + others.waiting.load(SeqCst);
-    eventually("all calls are there", || count() == 8).await;
+    eventually("all calls reach a server", || count() == 8).await;
     let ((), responses) = tokio::join!(fixture.proxy.shutdown(TIMEOUT), async {
         for service in [&fixture.service, &others] {
             service.released.store(true, SeqCst);

@@ -1,4 +1,4 @@
-//! HTTP over TLS, and HTTP/2, as real clients speak them.
+//! HTTPS and HTTP/2 with real client libraries.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -24,7 +24,7 @@ fn https(authority: &TestCa) -> TlsConfig {
     TlsConfig { alpn: vec!["h2".to_owned(), "http/1.1".to_owned()], ..authority.tls(&["web"]) }
 }
 
-/// A client's connection, driven until the handle is gone.
+/// An HTTP/2 client connection, driven until it is dropped.
 pub(crate) struct Client {
     send: SendRequest<Bytes>,
     connection: JoinSet<Result<(), h2::Error>>,
@@ -49,13 +49,16 @@ impl Client {
         Client::over(connect(address).await).await
     }
 
-    /// Begins a request whose body is still to come.
+    /// Sends the head of a request. Unless `is_end` is set, the body is sent on the returned stream.
     pub(crate) async fn start_request(
         &self,
         request: Request<()>,
         is_end: bool,
     ) -> (h2::client::ResponseFuture, h2::SendStream<Bytes>) {
-        let mut send = timeout(TIMEOUT, self.send.clone().ready()).await.expect("room in time").unwrap();
+        let mut send = timeout(TIMEOUT, self.send.clone().ready())
+            .await
+            .expect("timed out waiting for send capacity")
+            .unwrap();
         send.send_request(request, is_end).unwrap()
     }
 
@@ -65,10 +68,14 @@ impl Client {
         Ok((response.status().as_u16(), body))
     }
 
-    /// How the connection ended.
+    /// Drops the request sender, and returns how the connection ended.
     async fn close(mut self) -> Result<(), h2::Error> {
         drop(self.send);
-        timeout(TIMEOUT, self.connection.join_next()).await.expect("an end in time").unwrap().unwrap()
+        timeout(TIMEOUT, self.connection.join_next())
+            .await
+            .expect("timed out waiting for the close")
+            .unwrap()
+            .unwrap()
     }
 }
 
@@ -79,7 +86,7 @@ fn request(method: &str, path: &str) -> Request<()> {
 async fn collect_response(
     response: h2::client::ResponseFuture,
 ) -> Result<(Response<()>, String, Option<HeaderMap>), h2::Error> {
-    let response = timeout(TIMEOUT, response).await.expect("a response in time")?;
+    let response = timeout(TIMEOUT, response).await.expect("timed out waiting for a response")?;
     let (parts, body) = response.into_parts();
     let (body, trailers) = read_body(body).await?;
     Ok((Response::from_parts(parts, ()), String::from_utf8(body).unwrap(), trailers))
@@ -87,7 +94,7 @@ async fn collect_response(
 
 pub(crate) async fn read_body(mut body: RecvStream) -> Result<(Vec<u8>, Option<HeaderMap>), h2::Error> {
     let mut bytes = Vec::new();
-    while let Some(data) = timeout(TIMEOUT, body.data()).await.expect("data in time") {
+    while let Some(data) = timeout(TIMEOUT, body.data()).await.expect("timed out waiting for data") {
         let data = data?;
         body.flow_control().release_capacity(data.len()).unwrap();
         bytes.extend_from_slice(&data);
@@ -99,7 +106,9 @@ async fn write_body(send: &mut h2::SendStream<Bytes>, mut bytes: Bytes) {
     while !bytes.is_empty() {
         send.reserve_capacity(bytes.len());
         let capacity = std::future::poll_fn(|cx| send.poll_capacity(cx));
-        let Some(Ok(capacity)) = timeout(TIMEOUT, capacity).await.expect("room in time") else {
+        let Some(Ok(capacity)) =
+            timeout(TIMEOUT, capacity).await.expect("timed out waiting for send capacity")
+        else {
             panic!("the stream was reset: {:?}", std::future::poll_fn(|cx| send.poll_reset(cx)).await);
         };
         send.send_data(bytes.split_to(capacity.min(bytes.len())), false).unwrap();
@@ -107,7 +116,7 @@ async fn write_body(send: &mut h2::SendStream<Bytes>, mut bytes: Bytes) {
     send.send_data(Bytes::new(), true).unwrap();
 }
 
-/// An origin that answers with the head that it got.
+/// An origin that responds with the request head that it received.
 async fn echo_head_origin() -> Origin {
     Origin::new(|mut stream| {
         Box::pin(async move {
@@ -141,7 +150,7 @@ async fn https_negotiates_the_http_version_and_forwards_the_scheme() {
             {
                 got.push(timeout(TIMEOUT, stream.read_u8()).await.unwrap().unwrap());
             }
-            // The rest of the mirrored head.
+            // The rest of the echoed head.
             let mut rest = vec![0; 256];
             let _n = timeout(TIMEOUT, stream.read(&mut rest)).await.unwrap().unwrap();
         }
@@ -192,7 +201,7 @@ async fn large_bodies_arrive_intact_in_both_directions_on_concurrent_streams() {
 async fn check_large_bodies(network: Network) {
     let authority = TestCa::new();
     authority.issue("web", &["web.test"]);
-    // Sends back what it gets, in chunks.
+    // Echoes the chunked request body.
     let origin = Origin::new(|mut stream| {
         Box::pin(async move {
             while let Ok(head) = read_head(&mut stream).await {
@@ -252,7 +261,7 @@ async fn trailers_are_forwarded_and_a_truncated_response_resets_its_stream() {
     let (response, _) = client.start_request(request("GET", "/"), true).await;
     let (_, body, trailers) = collect_response(response).await.unwrap();
     assert_eq!((body.as_str(), &trailers.unwrap()["grpc-status"]), ("hi", &"7".parse().unwrap()));
-    // A response that breaks off must not look complete.
+    // A truncated response must not look complete.
     for after in [AfterResponse::Close, AfterResponse::Reset] {
         let origin = Origin::respond_once("HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhi", after).await;
         let (_proxy, listen) = serve_targets(Protocol::Http, &[origin.address]).await;
@@ -260,13 +269,13 @@ async fn trailers_are_forwarded_and_a_truncated_response_resets_its_stream() {
         let (response, _) = client.start_request(request("GET", "/"), true).await;
         let error = collect_response(response).await.unwrap_err();
         assert_eq!(error.reason(), Some(Reason::INTERNAL_ERROR), "{error}");
-        // The end of one stream leaves the others alone.
+        // The reset of one stream does not affect the connection.
         client.send.clone().ready().await.unwrap();
     }
 }
 
-/// An origin that speaks HTTP/2 and breaks off in the middle of its first answer, once it is told to: with a reset, or
-/// else with the end of the connection.
+/// An HTTP/2 origin that aborts its first response midway once it is notified: with RST_STREAM if `reset` is set,
+/// otherwise by closing the connection.
 async fn aborting_origin(reset: Option<Reason>) -> (Origin, Arc<Notify>) {
     let trigger = Arc::new(Notify::new());
     let abort = Arc::clone(&trigger);
@@ -279,7 +288,7 @@ async fn aborting_origin(reset: Option<Reason>) -> (Origin, Arc<Notify>) {
             send.send_data(Bytes::from_static(b"hi"), false).unwrap();
             tokio::select! {
                 () = abort.notified() => {}
-                _ = connection.accept() => panic!("nobody asks for more"),
+                _ = connection.accept() => panic!("unexpected second request"),
             }
             if let Some(reason) = reset {
                 send.send_reset(reason);
@@ -311,21 +320,28 @@ async fn a_response_that_an_http2_origin_aborts_is_aborted_for_the_client() {
             }
             let client = Client::plain(listen).await;
             let (response, _) = client.start_request(request("GET", "/"), true).await;
-            let mut body = timeout(TIMEOUT, response).await.expect("a head in time").unwrap().into_body();
-            let first_chunk = timeout(TIMEOUT, body.data()).await.expect("data in time").unwrap().unwrap();
+            let mut body = timeout(TIMEOUT, response)
+                .await
+                .expect("timed out waiting for the response head")
+                .unwrap()
+                .into_body();
+            let first_chunk =
+                timeout(TIMEOUT, body.data()).await.expect("timed out waiting for data").unwrap().unwrap();
             assert_eq!(first_chunk, "hi");
             abort.notify_one();
-            let ended = timeout(TIMEOUT, body.data()).await.expect("an end in time");
-            let error = ended.unwrap_or_else(|| panic!("{reset:?} is a clean end")).unwrap_err();
+            let ended = timeout(TIMEOUT, body.data()).await.expect("timed out waiting for the reset");
+            let error = ended
+                .unwrap_or_else(|| panic!("{reset:?} was forwarded as a clean end of stream"))
+                .unwrap_err();
             assert_eq!(error.reason(), Some(Reason::INTERNAL_ERROR), "{reset:?}: {error}");
-            // The end of one stream leaves the others alone.
+            // The reset of one stream does not affect the connection.
             client.send.clone().ready().await.unwrap();
         }
     }
 }
 
-/// A server that has answered completely and wants no more of the request says so with a reset without an error (RFC
-/// 9113 §8.1).
+/// A server that has sent a complete response and does not need the rest of the request sends RST_STREAM with NO_ERROR
+/// (RFC 9113 §8.1).
 #[tokio::test]
 async fn an_http2_origin_may_respond_before_the_request_is_complete() {
     let body = vec![b'x'; 300_000];
@@ -334,7 +350,7 @@ async fn an_http2_origin_may_respond_before_the_request_is_complete() {
         let response_body = response_body.clone();
         Box::pin(async move {
             let mut connection = h2::server::handshake(stream).await.unwrap();
-            // Its body is dropped with the request.
+            // The request is dropped with its body unread.
             while let Some(Ok((_, mut respond))) = connection.accept().await {
                 let mut send = respond.send_response(Response::new(()), false).unwrap();
                 send.send_data(response_body.clone(), true).unwrap();
@@ -350,7 +366,7 @@ async fn an_http2_origin_may_respond_before_the_request_is_complete() {
     for _ in 0..20 {
         let (response, mut send) = client.start_request(request("POST", "/"), false).await;
         send.send_data(Bytes::from_static(b"begun"), false).unwrap();
-        let response = timeout(TIMEOUT, response).await.expect("a response in time").unwrap();
+        let response = timeout(TIMEOUT, response).await.expect("timed out waiting for a response").unwrap();
         assert_eq!(response.status(), 200);
         assert!(read_body(response.into_body()).await.unwrap().0 == body);
     }
@@ -375,7 +391,7 @@ async fn a_shutdown_sends_goaway_and_completes_in_flight_requests() {
     let origin = Origin::new(|mut stream| {
         Box::pin(async move {
             let _head = read_head(&mut stream).await;
-            // The answer waits until the node has begun to stop.
+            // Delays the response until the shutdown has started.
             tokio::time::sleep(Duration::from_millis(300)).await;
             stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ndone").await.unwrap();
         })
@@ -384,7 +400,7 @@ async fn a_shutdown_sends_goaway_and_completes_in_flight_requests() {
     let (proxy, listen) = serve_targets(Protocol::Http, &[origin.address]).await;
     let client = Client::plain(listen).await;
     let (response, _) = client.start_request(request("GET", "/"), true).await;
-    eventually("the request is there", || origin.accepted() == 1).await;
+    eventually("the request reaches the origin", || origin.accepted() == 1).await;
     let (result, ()) = tokio::join!(collect_response(response), proxy.shutdown(TIMEOUT));
     assert_eq!(result.unwrap().1, "done");
     client.close().await.unwrap();
@@ -396,7 +412,9 @@ async fn a_rapid_reset_flood_closes_the_connection() {
     let (proxy, listen) = serve_targets(Protocol::Http, &[origin.address]).await;
     let client = Client::plain(listen).await;
     for _ in 0..300 {
-        let Ok(mut send) = timeout(TIMEOUT, client.send.clone().ready()).await.expect("room in time") else {
+        let Ok(mut send) =
+            timeout(TIMEOUT, client.send.clone().ready()).await.expect("timed out waiting for send capacity")
+        else {
             break;
         };
         let Ok((_response, mut stream)) = send.send_request(request("GET", "/"), true) else { break };
@@ -404,12 +422,15 @@ async fn a_rapid_reset_flood_closes_the_connection() {
         tokio::task::yield_now().await;
     }
     let mut client = client;
-    // The client's side is still open, so it was the proxy that ended the connection.
-    let ended =
-        timeout(TIMEOUT, client.connection.join_next()).await.expect("an end in time").unwrap().unwrap();
+    // The client's side is still open, so it was the proxy that closed the connection.
+    let ended = timeout(TIMEOUT, client.connection.join_next())
+        .await
+        .expect("timed out waiting for the close")
+        .unwrap()
+        .unwrap();
     let calm = |error: &h2::Error| error.is_io() || error.reason() == Some(Reason::ENHANCE_YOUR_CALM);
     assert!(ended.as_ref().err().is_none_or(calm), "{ended:?}");
-    eventually("the connection is gone", || proxy.connections() == 0).await;
+    eventually("the connection is closed", || proxy.connections() == 0).await;
 }
 
 #[tokio::test]
@@ -418,12 +439,15 @@ async fn proxy_errors_are_sent_as_responses_in_http2() {
     let client = Client::plain(listen).await;
     assert_eq!(client.get("/").await.unwrap(), (503, "no endpoint available\n".to_owned()));
     assert_eq!(client.get("/").await.unwrap().0, 503);
-    // The proxy does not want the rest of this request, and its answer arrives all the same.
+    // The proxy does not need the rest of this request, but its response still arrives.
     let (response, mut body) = client.start_request(request("POST", "/"), false).await;
     body.send_data(Bytes::from_static(b"some"), false).unwrap();
-    assert_eq!(timeout(TIMEOUT, response).await.expect("an answer in time").unwrap().status(), 503);
+    assert_eq!(
+        timeout(TIMEOUT, response).await.expect("timed out waiting for a response").unwrap().status(),
+        503
+    );
     drop((client, body));
-    eventually("the connection is gone", || proxy.connections() == 0).await;
+    eventually("the connection is closed", || proxy.connections() == 0).await;
 }
 
 #[tokio::test]
@@ -433,7 +457,7 @@ async fn a_malformed_request_fails_only_its_own_stream() {
     let client = Client::plain(listen).await;
     for (what, request) in [
         ("two hosts", Request::get("http://web.test/").header("host", "other.test")),
-        ("two hosts in fields", Request::get("/").header("host", "a").header("host", "b")),
+        ("two Host headers", Request::get("/").header("host", "a").header("host", "b")),
         ("no host", Request::get("/")),
     ] {
         let (response, _) = client.start_request(request.body(()).unwrap(), true).await;
@@ -449,7 +473,7 @@ async fn a_malformed_request_fails_only_its_own_stream() {
     assert_eq!(client.get("/").await.unwrap().0, 200);
 }
 
-/// An origin that speaks HTTP/2 only: it says its path, sends back what it gets as it comes, and ends with a trailer.
+/// An HTTP/2-only origin that returns the request URI in `x-about`, streams the request body back, and ends with trailers.
 async fn h2_echo_origin() -> Origin {
     Origin::new(|stream| {
         Box::pin(async move {
@@ -488,13 +512,14 @@ async fn a_bidirectional_stream_is_proxied_in_full_duplex_over_http2() {
     let client = Client::plain(listen).await;
     let call = Request::post("http://web.test/pkg.Service/Method").header("te", "trailers");
     let (response, mut send) = client.start_request(call.body(()).unwrap(), false).await;
-    // The head of the response is here before the first byte of the request's body has been sent.
-    let response = timeout(TIMEOUT, response).await.expect("a response in time").unwrap();
+    // The response head arrives before the first byte of the request body is sent.
+    let response = timeout(TIMEOUT, response).await.expect("timed out waiting for a response").unwrap();
     assert_eq!(response.headers()["x-about"], "http://web.test/pkg.Service/Method");
     let mut body = response.into_body();
     for word in ["one", "two", "three"] {
         send.send_data(Bytes::from_static(word.as_bytes()), false).unwrap();
-        let back = timeout(TIMEOUT, body.data()).await.expect("an echo in time").unwrap().unwrap();
+        let back =
+            timeout(TIMEOUT, body.data()).await.expect("timed out waiting for the echo").unwrap().unwrap();
         body.flow_control().release_capacity(back.len()).unwrap();
         assert_eq!(back, word);
     }
@@ -505,7 +530,7 @@ async fn a_bidirectional_stream_is_proxied_in_full_duplex_over_http2() {
         (rest.len(), &trailers["grpc-status"], &trailers["x-te"]),
         (0, &"0".parse().unwrap(), &"trailers".parse().unwrap())
     );
-    // Large requests run at the same time, over one connection to the origin per worker, and from HTTP/1.1 as well.
+    // Large concurrent requests and an HTTP/1.1 request share one upstream connection per worker.
     let mut tasks = JoinSet::new();
     for number in 0..8u8 {
         let (response, mut send) = client.start_request(request("POST", "/"), false).await;
@@ -541,7 +566,7 @@ async fn upstream_tls_verifies_the_ca_and_name_and_presents_a_client_certificate
     let (_root, ca) = authority.root_file();
     let (_other_root, other_ca) = untrusted.root_file();
     let origin = echo_head_origin().await;
-    // The endpoint is a proxy of ours that asks for certificates.
+    // The endpoint is a second proxy that requires client certificates.
     let backend = proxy();
     let (mut inner, address) = app(Protocol::Http, &[origin.address]);
     inner.ports[0].tls = Some(TlsConfig { client_ca: Some(ca.clone()), ..https(&authority) });
@@ -552,17 +577,22 @@ async fn upstream_tls_verifies_the_ca_and_name_and_presents_a_client_certificate
         identity: Some(authority.named("me")),
     };
     for (what, protocol, tls, want) in [
-        ("what is agreed on", UpstreamProtocol::Auto, good.clone(), 200),
+        ("negotiated by ALPN", UpstreamProtocol::Auto, good.clone(), 200),
         ("HTTP/1.1", UpstreamProtocol::Http1, good.clone(), 200),
         ("HTTP/2", UpstreamProtocol::Http2, good.clone(), 200),
         (
-            "another name",
+            "wrong name",
             UpstreamProtocol::Auto,
             UpstreamTls { server_name: Some("b.test".to_owned()), ..good.clone() },
             502,
         ),
-        ("another authority", UpstreamProtocol::Auto, UpstreamTls { ca: other_ca, ..good.clone() }, 502),
-        ("nobody", UpstreamProtocol::Http1, UpstreamTls { identity: None, ..good.clone() }, 502),
+        ("wrong CA", UpstreamProtocol::Auto, UpstreamTls { ca: other_ca, ..good.clone() }, 502),
+        (
+            "no client certificate",
+            UpstreamProtocol::Http1,
+            UpstreamTls { identity: None, ..good.clone() },
+            502,
+        ),
     ] {
         let front = proxy();
         let (mut outer, listen) = app(Protocol::Http, &[address]);
@@ -599,23 +629,23 @@ async fn the_upstream_ca_file_is_reloaded_when_it_changes() {
     pool.tls = Some(UpstreamTls { server_name: Some("web.test".to_owned()), ca: ca.clone(), identity: None });
     serve(&front, &outer).await;
     let mut stream = connect(listen).await;
-    assert_eq!(get(&mut stream, "/").await.0, 502, "nobody who is believed");
+    assert_eq!(get(&mut stream, "/").await.0, 502, "the endpoint's certificate is not trusted yet");
     let mut wait_for_status = async |status: u16| {
         let deadline = tokio::time::Instant::now() + 3 * TIMEOUT;
         while get(&mut stream, "/").await.0 != status {
-            assert!(tokio::time::Instant::now() < deadline, "never {status}");
+            assert!(tokio::time::Instant::now() < deadline, "timed out waiting for status {status}");
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
     };
     std::fs::copy(&right, &ca).unwrap();
     wait_for_status(200).await;
-    // A file that is no certificate changes nothing.
+    // An invalid CA file is ignored.
     std::fs::write(&ca, "rubbish").unwrap();
     tokio::time::sleep(std::time::Duration::from_millis(2_500)).await;
     wait_for_status(200).await;
 }
 
-/// Browsers encode `<`, `>` and `"`, and old programs do not.
+/// Browsers percent-encode `<`, `>` and `"`, but older clients do not.
 #[tokio::test]
 async fn a_query_with_quotes_and_brackets_is_accepted_in_http1_and_http2() {
     let origin = echo_head_origin().await;
@@ -626,7 +656,7 @@ async fn a_query_with_quotes_and_brackets_is_accepted_in_http1_and_http2() {
     assert!(status == 200 && forwarded.starts_with(&line), "{forwarded}");
     let mut raw = RawH2Conn::connect(listen).await;
     let flags = frames::END_STREAM | frames::END_HEADERS;
-    // The second time, the client names the field by its number in the table that both sides keep.
+    // Stream 3 adds the path to the HPACK dynamic table, and stream 5 refers to it by index.
     let length = u8::try_from(target.len()).unwrap();
     let indexed = [&[0x82, 0x86, 0x44, length][..], target.as_bytes(), b"\x01\x01a"].concat();
     for (stream, block) in

@@ -1,7 +1,7 @@
-//! HTTP/2 as RFC 9113 has it: frames over a raw socket, each with what the section asks for.
+//! HTTP/2 conformance with RFC 9113: frames are sent over a raw socket, each with the outcome that its section requires.
 //!
-//! Where the RFC leaves the choice between the end of a stream and that of the connection (§5.4.2), the table says
-//! what ours does. Pseudo fields that are dropped instead of refused are named where they are.
+//! Where the RFC allows either a stream error or a connection error (§5.4.2), the table has the proxy's choice.
+//! Comments mark the cases in which the proxy tolerates an invalid pseudo-header instead of rejecting it.
 
 use std::sync::{
     Arc,
@@ -25,8 +25,7 @@ const REFUSED_STREAM: u32 = 7;
 const COMPRESSION_ERROR: u32 = 9;
 const ENHANCE_YOUR_CALM: u32 = 11;
 
-/// An origin that answers `/` and leaves everything else unanswered, and the number of requests for `/` that it has
-/// seen.
+/// Returns an origin that responds to `GET /` and leaves all other requests pending, and its count of `GET /` requests.
 async fn origin() -> (Origin, Arc<AtomicUsize>) {
     let requests = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&requests);
@@ -54,7 +53,7 @@ fn complete_request(stream: u32, block: &[u8]) -> Vec<u8> {
     frame(HEADERS, END_HEADERS | END_STREAM, stream, block)
 }
 
-/// A request that waits for its answer, complete or with its body still to come.
+/// The HEADERS frame of a request that the origin never responds to. Without `end_stream`, its body is still to come.
 fn pending_request(stream: u32, end_stream: bool) -> Vec<u8> {
     let flags = if end_stream { END_HEADERS | END_STREAM } else { END_HEADERS };
     frame(HEADERS, flags, stream, &post_header_block("/hold", &[]))
@@ -69,9 +68,9 @@ async fn every_protocol_violation_gets_the_error_that_the_rfc_requires() {
     let one = &1_u32.to_be_bytes()[..];
     let max = &0x7fff_ffff_u32.to_be_bytes()[..];
     let cases = [
-        ("nothing wrong", complete_request(1, &get), Status(200)),
-        // §4.1: what is unknown is ignored, and so is the reserved bit.
-        ("§4.1 an unknown type on a stream that is idle", frame(0xee, 0, 7, b"x"), Alive),
+        ("a valid request", complete_request(1, &get), Status(200)),
+        // §4.1: unknown frame types, unknown flags and the reserved bit are ignored.
+        ("§4.1 an unknown type on an idle stream", frame(0xee, 0, 7, b"x"), Alive),
         (
             "§4.1 unknown flags of HEADERS",
             frame(HEADERS, END_HEADERS | END_STREAM | 0x82, 1, &get),
@@ -81,79 +80,71 @@ async fn every_protocol_violation_gets_the_error_that_the_rfc_requires() {
         ("§4.1 unknown flags", frame(PING, 0xfe, 0, b"abcdefgh"), Alive),
         ("§4.1 the reserved bit", frame(PING, 0, 0x8000_0000, b"abcdefgh"), Alive),
         (
-            "§4.2 DATA beyond the frame size",
+            "§4.2 oversized DATA",
             [pending_request(1, false), frame(DATA, 0, 1, &big)].concat(),
             Connection(FRAME_SIZE_ERROR),
         ),
+        ("§4.2 oversized HEADERS", frame(HEADERS, END_HEADERS, 1, &big), Connection(FRAME_SIZE_ERROR)),
+        ("§4.2 an oversized frame of an unknown type", frame(0xee, 0, 0, &big), Connection(FRAME_SIZE_ERROR)),
         (
-            "§4.2 HEADERS beyond the frame size",
-            frame(HEADERS, END_HEADERS, 1, &big),
-            Connection(FRAME_SIZE_ERROR),
-        ),
-        ("§4.2 an unknown type beyond the frame size", frame(0xee, 0, 0, &big), Connection(FRAME_SIZE_ERROR)),
-        (
-            "§4.2 CONTINUATION beyond the frame size",
+            "§4.2 oversized CONTINUATION",
             [frame(HEADERS, END_STREAM, 1, &get), frame(CONTINUATION, END_HEADERS, 1, &big)].concat(),
             Connection(FRAME_SIZE_ERROR),
         ),
-        ("§4.3 an index of nothing", complete_request(1, &[0x80]), Connection(COMPRESSION_ERROR)),
+        ("§4.3 index 0", complete_request(1, &[0x80]), Connection(COMPRESSION_ERROR)),
         (
             "§4.3 an index beyond the table",
             complete_request(1, &[0xff, 0xff, 0x01]),
             Connection(COMPRESSION_ERROR),
         ),
         (
-            "§4.3 a table beyond its limit",
+            "§4.3 a table size update above the limit",
             complete_request(1, &[&[0x3f, 0xe2, 0xff, 0x03], &get[..]].concat()),
             Connection(COMPRESSION_ERROR),
         ),
-        // RFC 7541 §4.2, §6.3: a size within the limit, at the beginning of a block and nowhere else.
+        // RFC 7541 §4.2, §6.3: a table size update must be within the limit and at the start of a header block.
         (
-            "§4.3 a table of another size",
+            "§4.3 a table size update",
             complete_request(1, &[&[0x3f, 0xe1, 0x0f], &get[..]].concat()),
             Status(200),
         ),
         (
-            "§4.3 two sizes in a row",
+            "§4.3 two table size updates",
             complete_request(1, &[&[0x20, 0x3f, 0xe1, 0x1f], &get[..]].concat()),
             Status(200),
         ),
         (
-            "§4.3 a size behind a field",
+            "§4.3 a table size update after a header",
             complete_request(1, &[&get[..], &[0x20]].concat()),
             Connection(COMPRESSION_ERROR),
         ),
         (
-            "§4.3 a name by an index of nothing",
+            "§4.3 a name index beyond the table",
             complete_request(1, &[&get[..], &[0x0f, 0x70, 1, b'x']].concat()),
             Connection(COMPRESSION_ERROR),
         ),
-        // RFC 7541 §5.1, §5.2: numbers and Huffman codes.
+        // RFC 7541 §5.1, §5.2: integers and Huffman codes.
         (
-            "§4.3 a number without end",
+            "§4.3 an overlong integer",
             complete_request(1, &[&[0xff], &[0x80; 20][..], &[0]].concat()),
             Connection(COMPRESSION_ERROR),
         ),
         (
-            "§4.3 a code with padding of zeros",
+            "§4.3 a Huffman string padded with zeros",
             complete_request(1, &[&get[..], &[0, 0x81, 0x00, 0]].concat()),
             Connection(COMPRESSION_ERROR),
         ),
         (
-            "§4.3 a code with a byte of padding",
+            "§4.3 a Huffman string with a byte of padding",
             complete_request(1, &[&get[..], &[0, 0x82, 0xf3, 0xff, 0]].concat()),
             Connection(COMPRESSION_ERROR),
         ),
         (
-            "§4.3 a code with the end of strings in it",
+            "§4.3 a Huffman string that contains EOS",
             complete_request(1, &[&get[..], &[0, 0x84, 0xff, 0xff, 0xff, 0xff, 0]].concat()),
             Connection(COMPRESSION_ERROR),
         ),
-        (
-            "§4.3 a literal that is cut off",
-            complete_request(1, &[0x00, 0x05, b'x']),
-            Connection(COMPRESSION_ERROR),
-        ),
+        ("§4.3 a truncated literal", complete_request(1, &[0x00, 0x05, b'x']), Connection(COMPRESSION_ERROR)),
         // §5.1: idle streams.
         ("§5.1 DATA on an idle stream", frame(DATA, 0, 1, b"x"), Connection(PROTOCOL_ERROR)),
         ("§5.1 RST_STREAM on an idle stream", frame(RST_STREAM, 0, 1, one), Connection(PROTOCOL_ERROR)),
@@ -166,73 +157,73 @@ async fn every_protocol_violation_gets_the_error_that_the_rfc_requires() {
         ("§5.1 PRIORITY on an idle stream", frame(PRIORITY, 0, 1, &[0, 0, 0, 0, 15]), Alive),
         // Half closed.
         (
-            "§5.1 PRIORITY behind the end",
+            "§5.1 PRIORITY after END_STREAM",
             [pending_request(1, true), frame(PRIORITY, 0, 1, &[0; 5])].concat(),
             Alive,
         ),
         (
-            "§5.1 RST_STREAM behind the end",
+            "§5.1 RST_STREAM after END_STREAM",
             [pending_request(1, true), frame(RST_STREAM, 0, 1, one)].concat(),
             Alive,
         ),
         (
-            "§5.1 DATA behind the end",
+            "§5.1 DATA after END_STREAM",
             [pending_request(1, true), frame(DATA, 0, 1, b"x")].concat(),
             Connection(STREAM_CLOSED),
         ),
         (
-            "§5.1 HEADERS behind the end",
+            "§5.1 HEADERS after END_STREAM",
             [pending_request(1, true), complete_request(1, &get)].concat(),
             Connection(STREAM_CLOSED),
         ),
         (
-            "§5.1 WINDOW_UPDATE behind the end",
+            "§5.1 WINDOW_UPDATE after END_STREAM",
             [pending_request(1, true), frame(WINDOW_UPDATE, 0, 1, one)].concat(),
             Alive,
         ),
         // Closed.
         (
-            "§5.1 HEADERS behind a reset",
+            "§5.1 HEADERS after a reset",
             [pending_request(1, false), frame(RST_STREAM, 0, 1, one), complete_request(1, &get)].concat(),
-            // Closed streams are forgotten, so this is a number that was used before (§5.1.1).
+            // The proxy keeps no state for closed streams, so this counts as a reused stream ID (§5.1.1).
             Connection(PROTOCOL_ERROR),
         ),
         (
-            "§5.1 DATA behind a reset",
+            "§5.1 DATA after a reset",
             [pending_request(1, false), frame(RST_STREAM, 0, 1, one), frame(DATA, 0, 1, b"x")].concat(),
             Stream(STREAM_CLOSED),
         ),
         (
-            "§5.1 RST_STREAM behind a reset",
+            "§5.1 RST_STREAM after a reset",
             [pending_request(1, false), frame(RST_STREAM, 0, 1, one), frame(RST_STREAM, 0, 1, one)].concat(),
             Alive,
         ),
         (
-            "§5.1 WINDOW_UPDATE behind a reset",
+            "§5.1 WINDOW_UPDATE after a reset",
             [pending_request(1, false), frame(RST_STREAM, 0, 1, one), frame(WINDOW_UPDATE, 0, 1, one)]
                 .concat(),
             Alive,
         ),
         (
-            "§5.1 PRIORITY behind a reset",
+            "§5.1 PRIORITY after a reset",
             [pending_request(1, false), frame(RST_STREAM, 0, 1, one), frame(PRIORITY, 0, 1, &[0; 5])]
                 .concat(),
             Alive,
         ),
-        ("§5.1.1 an even stream", complete_request(2, &get), Connection(PROTOCOL_ERROR)),
+        ("§5.1.1 an even stream ID", complete_request(2, &get), Connection(PROTOCOL_ERROR)),
         (
-            "§5.1.1 a stream below the last one",
+            "§5.1.1 a decreasing stream ID",
             [complete_request(5, &get), complete_request(3, &get)].concat(),
             Connection(PROTOCOL_ERROR),
         ),
         (
-            "§5.1.2 a stream too many",
+            "§5.1.2 too many concurrent streams",
             (0..101).flat_map(|n| pending_request(2 * n + 1, true)).collect(),
             Stream(REFUSED_STREAM),
         ),
-        // RFC 7540 §5.3.1; since RFC 9113 §5.3.2 priorities may be ignored, but this is still refused.
+        // RFC 7540 §5.3.1. RFC 9113 §5.3.2 allows priorities to be ignored, but the proxy still rejects this.
         (
-            "§5.3 a priority that depends on itself",
+            "§5.3 a stream that depends on itself",
             [pending_request(1, false), frame(PRIORITY, 0, 1, &[0, 0, 0, 1, 15])].concat(),
             Stream(PROTOCOL_ERROR),
         ),
@@ -251,8 +242,8 @@ async fn every_protocol_violation_gets_the_error_that_the_rfc_requires() {
             [frame(HEADERS, END_STREAM, 1, &get), frame(0xee, 0, 0, b"x")].concat(),
             Connection(PROTOCOL_ERROR),
         ),
-        // §6: one frame after the other.
-        ("§6.1 DATA on no stream", frame(DATA, 0, 0, b"x"), Connection(PROTOCOL_ERROR)),
+        // §6: each frame type in turn.
+        ("§6.1 DATA on stream 0", frame(DATA, 0, 0, b"x"), Connection(PROTOCOL_ERROR)),
         (
             "§6.1 more padding than DATA",
             [pending_request(1, false), frame(DATA, PADDED, 1, &[3, 0, 0])].concat(),
@@ -269,7 +260,7 @@ async fn every_protocol_violation_gets_the_error_that_the_rfc_requires() {
             Alive,
         ),
         (
-            "§6.1 DATA with padding and no length of it",
+            "§6.1 padded DATA without a pad length",
             [pending_request(1, false), frame(DATA, PADDED, 1, &[])].concat(),
             Connection(PROTOCOL_ERROR),
         ),
@@ -278,15 +269,15 @@ async fn every_protocol_violation_gets_the_error_that_the_rfc_requires() {
             frame(HEADERS, END_HEADERS | END_STREAM | PADDED, 1, &[&[2], &get[..], &[0, 0]].concat()),
             Status(200),
         ),
-        ("§6.2 HEADERS on no stream", complete_request(0, &get), Connection(PROTOCOL_ERROR)),
+        ("§6.2 HEADERS on stream 0", complete_request(0, &get), Connection(PROTOCOL_ERROR)),
         (
             "§6.2 more padding than HEADERS",
             frame(HEADERS, END_HEADERS | END_STREAM | PADDED, 1, &[200, 0x82]),
             Connection(PROTOCOL_ERROR),
         ),
-        ("§6.3 PRIORITY on no stream", frame(PRIORITY, 0, 0, &[0; 5]), Connection(PROTOCOL_ERROR)),
+        ("§6.3 PRIORITY on stream 0", frame(PRIORITY, 0, 0, &[0; 5]), Connection(PROTOCOL_ERROR)),
         ("§6.3 PRIORITY of four bytes", frame(PRIORITY, 0, 1, &[0; 4]), Connection(FRAME_SIZE_ERROR)),
-        ("§6.4 RST_STREAM on no stream", frame(RST_STREAM, 0, 0, one), Connection(PROTOCOL_ERROR)),
+        ("§6.4 RST_STREAM on stream 0", frame(RST_STREAM, 0, 0, one), Connection(PROTOCOL_ERROR)),
         (
             "§6.4 RST_STREAM of three bytes",
             [pending_request(1, false), frame(RST_STREAM, 0, 1, &[0; 3])].concat(),
@@ -303,24 +294,28 @@ async fn every_protocol_violation_gets_the_error_that_the_rfc_requires() {
             Connection(FRAME_SIZE_ERROR),
         ),
         (
-            "§6.5 an acknowledgement with a body",
+            "§6.5 a SETTINGS ACK with a payload",
             frame(SETTINGS, ACK, 0, &[0; 6]),
             Connection(FRAME_SIZE_ERROR),
         ),
         ("§6.5 SETTINGS on a stream", frame(SETTINGS, 0, 1, &[]), Connection(PROTOCOL_ERROR)),
         ("§6.5 SETTINGS of five bytes", frame(SETTINGS, 0, 0, &[0; 5]), Connection(FRAME_SIZE_ERROR)),
         ("§6.5.2 ENABLE_PUSH of two", setting(2, 2), Connection(PROTOCOL_ERROR)),
-        ("§6.5.2 a window beyond its end", setting(4, 0x8000_0000), Connection(FLOW_CONTROL_ERROR)),
-        ("§6.5.2 a frame size below the least", setting(5, 16_383), Connection(PROTOCOL_ERROR)),
-        ("§6.5.2 a frame size beyond the most", setting(5, 0x100_0000), Connection(PROTOCOL_ERROR)),
+        ("§6.5.2 a window above the maximum", setting(4, 0x8000_0000), Connection(FLOW_CONTROL_ERROR)),
+        ("§6.5.2 a frame size below the minimum", setting(5, 16_383), Connection(PROTOCOL_ERROR)),
+        ("§6.5.2 a frame size above the maximum", setting(5, 0x100_0000), Connection(PROTOCOL_ERROR)),
         ("§6.5.2 ENABLE_PUSH of one", setting(2, 1), Alive),
-        ("§6.5.2 no streams for us", setting(3, 0), Alive),
+        ("§6.5.2 MAX_CONCURRENT_STREAMS of zero", setting(3, 0), Alive),
         ("§6.5.2 the largest window", setting(4, 0x7fff_ffff), Alive),
-        ("§6.5.2 the least frame size", setting(5, 16_384), Alive),
+        ("§6.5.2 the smallest frame size", setting(5, 16_384), Alive),
         ("§6.5.2 the largest frame size", setting(5, 0xff_ffff), Alive),
-        ("§6.5.2 a table of nothing", [setting(1, 0), complete_request(1, &get)].concat(), Status(200)),
         (
-            "§6.5.3 the same setting twice, of which the last one counts",
+            "§6.5.2 HEADER_TABLE_SIZE of zero",
+            [setting(1, 0), complete_request(1, &get)].concat(),
+            Status(200),
+        ),
+        (
+            "§6.5.3 a repeated setting, where the last value wins",
             [
                 frame(SETTINGS, 0, 0, &[&setting(5, 0xff_ffff)[9..], &setting(5, 16_384)[9..]].concat()),
                 complete_request(1, &get),
@@ -330,32 +325,32 @@ async fn every_protocol_violation_gets_the_error_that_the_rfc_requires() {
         ),
         ("§6.5.2 an unknown setting", setting(0xeeee, 1), Alive),
         (
-            "§6.6 a push of a client",
+            "§6.6 PUSH_PROMISE from a client",
             frame(PUSH_PROMISE, END_HEADERS, 1, &[0, 0, 0, 2, 0x82]),
             Connection(PROTOCOL_ERROR),
         ),
-        ("§6.7 a PING that nobody asked for is acknowledged", frame(PING, ACK, 0, b"abcdefgh"), Alive),
+        ("§6.7 an unsolicited PING ACK", frame(PING, ACK, 0, b"abcdefgh"), Alive),
         ("§6.7 a PING on a stream", frame(PING, 0, 1, b"abcdefgh"), Connection(PROTOCOL_ERROR)),
         ("§6.7 a PING of seven bytes", frame(PING, 0, 0, b"abcdefg"), Connection(FRAME_SIZE_ERROR)),
         ("§6.8 GOAWAY on a stream", frame(GOAWAY, 0, 1, &[0; 8]), Connection(PROTOCOL_ERROR)),
-        ("§6.8 GOAWAY that is cut off", frame(GOAWAY, 0, 0, &[0; 7]), Connection(PROTOCOL_ERROR)),
+        ("§6.8 a truncated GOAWAY", frame(GOAWAY, 0, 0, &[0; 7]), Connection(PROTOCOL_ERROR)),
         (
-            "§6.8 what was asked before GOAWAY is answered",
+            "§6.8 a request sent before GOAWAY gets its response",
             [complete_request(1, &get), frame(GOAWAY, 0, 0, &[0; 8])].concat(),
             Status(200),
         ),
         (
-            "§6.9 the reserved bit of a window",
+            "§6.9 the reserved bit of WINDOW_UPDATE",
             frame(WINDOW_UPDATE, 0, 0, &0x8000_0001_u32.to_be_bytes()),
             Alive,
         ),
         (
-            "§6.9 a window that grows by nothing",
+            "§6.9 a connection window increment of zero",
             frame(WINDOW_UPDATE, 0, 0, &[0; 4]),
             Connection(PROTOCOL_ERROR),
         ),
         (
-            "§6.9 the same of a stream",
+            "§6.9 a stream window increment of zero",
             [pending_request(1, false), frame(WINDOW_UPDATE, 0, 1, &[0; 4])].concat(),
             Connection(PROTOCOL_ERROR),
         ),
@@ -364,14 +359,18 @@ async fn every_protocol_violation_gets_the_error_that_the_rfc_requires() {
             frame(WINDOW_UPDATE, 0, 0, &[0; 3]),
             Connection(FRAME_SIZE_ERROR),
         ),
-        ("§6.9.1 a window beyond its end", frame(WINDOW_UPDATE, 0, 0, max), Connection(FLOW_CONTROL_ERROR)),
         (
-            "§6.9.1 the same of a stream",
+            "§6.9.1 connection window overflow",
+            frame(WINDOW_UPDATE, 0, 0, max),
+            Connection(FLOW_CONTROL_ERROR),
+        ),
+        (
+            "§6.9.1 stream window overflow",
             [pending_request(1, false), frame(WINDOW_UPDATE, 0, 1, max)].concat(),
             Stream(FLOW_CONTROL_ERROR),
         ),
         (
-            "§6.9.2 a window beyond its end by a setting",
+            "§6.9.2 window overflow caused by SETTINGS",
             [
                 pending_request(1, false),
                 frame(WINDOW_UPDATE, 0, 1, &0x7fff_0000_u32.to_be_bytes()),
@@ -381,7 +380,7 @@ async fn every_protocol_violation_gets_the_error_that_the_rfc_requires() {
             Connection(FLOW_CONTROL_ERROR),
         ),
         (
-            "§6.10 CONTINUATION of what has ended",
+            "§6.10 CONTINUATION after END_HEADERS",
             [pending_request(1, false), frame(CONTINUATION, END_HEADERS, 1, &get)].concat(),
             Connection(PROTOCOL_ERROR),
         ),
@@ -391,7 +390,7 @@ async fn every_protocol_violation_gets_the_error_that_the_rfc_requires() {
             Connection(PROTOCOL_ERROR),
         ),
         (
-            "§6.10 CONTINUATION on no stream",
+            "§6.10 CONTINUATION on stream 0",
             [frame(HEADERS, END_STREAM, 1, &get), frame(CONTINUATION, END_HEADERS, 0, &[])].concat(),
             Connection(PROTOCOL_ERROR),
         ),
@@ -406,7 +405,7 @@ async fn every_protocol_violation_gets_the_error_that_the_rfc_requires() {
             Connection(PROTOCOL_ERROR),
         ),
         (
-            "§6.10 a header block in pieces",
+            "§6.10 a header block in several frames",
             [
                 frame(HEADERS, END_STREAM, 1, &get[..3]),
                 frame(CONTINUATION, 0, 1, &get[3..9]),
@@ -416,7 +415,7 @@ async fn every_protocol_violation_gets_the_error_that_the_rfc_requires() {
             Status(200),
         ),
         (
-            "§6.10 nothing but CONTINUATION",
+            "§6.10 a header block entirely in CONTINUATION",
             [frame(HEADERS, END_STREAM, 1, &[]), frame(CONTINUATION, END_HEADERS, 1, &get)].concat(),
             Status(200),
         ),
@@ -433,14 +432,14 @@ async fn every_protocol_violation_gets_the_error_that_the_rfc_requires() {
                 .concat(),
             Stream(PROTOCOL_ERROR),
         ),
-        // Should be malformed; it is dropped, and goes nowhere.
+        // Malformed according to the RFC; the proxy drops the pseudo-header and does not forward it.
         (
-            "§8.1 a pseudo field among trailers",
+            "§8.1 a pseudo-header in trailers",
             [pending_request(1, false), complete_request(1, &header_block(&[(":method", "GET")]))].concat(),
             Alive,
         ),
         (
-            "§8.1.1 more body than announced",
+            "§8.1.1 a body longer than content-length",
             [
                 frame(HEADERS, END_HEADERS, 1, &post_header_block("/hold", &[("content-length", "1")])),
                 frame(DATA, END_STREAM, 1, b"xy"),
@@ -449,7 +448,7 @@ async fn every_protocol_violation_gets_the_error_that_the_rfc_requires() {
             Stream(PROTOCOL_ERROR),
         ),
         (
-            "§8.1.1 less body than announced",
+            "§8.1.1 a body shorter than content-length",
             [
                 frame(HEADERS, END_HEADERS, 1, &post_header_block("/hold", &[("content-length", "2")])),
                 frame(DATA, END_STREAM, 1, b"x"),
@@ -457,17 +456,17 @@ async fn every_protocol_violation_gets_the_error_that_the_rfc_requires() {
             .concat(),
             Stream(PROTOCOL_ERROR),
         ),
-        ("§8.1.1 no body where one was announced", with("content-length", "3"), Stream(PROTOCOL_ERROR)),
-        ("§8.1.1 a length that is no number", with("content-length", "x"), Stream(PROTOCOL_ERROR)),
+        ("§8.1.1 content-length without a body", with("content-length", "3"), Stream(PROTOCOL_ERROR)),
+        ("§8.1.1 a non-numeric content-length", with("content-length", "x"), Stream(PROTOCOL_ERROR)),
         ("§8.2.1 an upper case name", with("X-A", "b"), Stream(PROTOCOL_ERROR)),
         (
-            "§8.2.1 an upper case name among trailers",
+            "§8.2.1 an upper case name in trailers",
             [pending_request(1, false), complete_request(1, &header_block(&[("X-A", "b")]))].concat(),
             Stream(PROTOCOL_ERROR),
         ),
         ("§8.2.1 a name with a space", with("x a", "b"), Stream(PROTOCOL_ERROR)),
         ("§8.2.1 a name with a colon in it", with("x:a", "b"), Stream(PROTOCOL_ERROR)),
-        ("§8.2.1 no name", with("", "b"), Stream(PROTOCOL_ERROR)),
+        ("§8.2.1 an empty name", with("", "b"), Stream(PROTOCOL_ERROR)),
         ("§8.2.1 a value with CR and LF", with("x", "a\r\nevil: b"), Stream(PROTOCOL_ERROR)),
         ("§8.2.1 a value with NUL", with("x", "a\0b"), Stream(PROTOCOL_ERROR)),
         ("§8.2.1 a value that begins with a space", with("x", " a"), Stream(PROTOCOL_ERROR)),
@@ -480,10 +479,10 @@ async fn every_protocol_violation_gets_the_error_that_the_rfc_requires() {
         ("§8.2.2 TE other than trailers", with("te", "gzip"), Stream(PROTOCOL_ERROR)),
         ("§8.2.2 TE with more than trailers", with("te", "trailers, gzip"), Stream(PROTOCOL_ERROR)),
         ("§8.2.2 TE", with("te", "trailers"), Status(200)),
-        ("§8.3 an unknown pseudo field", with(":x", "y"), Stream(PROTOCOL_ERROR)),
-        ("§8.3 one of responses", with(":status", "200"), Stream(PROTOCOL_ERROR)),
+        ("§8.3 an unknown pseudo-header", with(":x", "y"), Stream(PROTOCOL_ERROR)),
+        ("§8.3 a response pseudo-header", with(":status", "200"), Stream(PROTOCOL_ERROR)),
         (
-            "§8.3 one behind a field",
+            "§8.3 a pseudo-header after a regular header",
             complete_request(
                 1,
                 &header_block(&[
@@ -501,7 +500,7 @@ async fn every_protocol_violation_gets_the_error_that_the_rfc_requires() {
         ("§8.3.1 two schemes", with(":scheme", "http"), Stream(PROTOCOL_ERROR)),
         ("§8.3.1 two authorities", with(":authority", "a"), Stream(PROTOCOL_ERROR)),
         (
-            "§8.3.1 a path behind a field, and one before",
+            "§8.3.1 a second path after a regular header",
             complete_request(1, &[&get[..], &header_block(&[("x", "y"), (":path", "/evil")])].concat()),
             Stream(PROTOCOL_ERROR),
         ),
@@ -523,19 +522,15 @@ async fn every_protocol_violation_gets_the_error_that_the_rfc_requires() {
             ),
             Stream(PROTOCOL_ERROR),
         ),
-        // Should be malformed; it is taken as `/`.
+        // Malformed according to the RFC; the proxy treats the path as `/`.
         (
             "§8.3.1 no path, and a Host",
             complete_request(1, &header_block(&[(":method", "GET"), (":scheme", "http"), ("host", "a")])),
             Status(200),
         ),
         ("§8.3.1 an empty path", complete_request(1, &get_header_block("", &[])), Stream(PROTOCOL_ERROR)),
-        ("§8.3.1 an authority and another Host", with("host", "b"), Stream(PROTOCOL_ERROR)),
-        (
-            "§8.3.1 the same in capitals, with the port that goes without saying",
-            with("host", "A:80"),
-            Status(200),
-        ),
+        ("§8.3.1 a Host that differs from the authority", with("host", "b"), Stream(PROTOCOL_ERROR)),
+        ("§8.3.1 a matching Host in upper case, with the default port", with("host", "A:80"), Status(200)),
         (
             "§8.5 CONNECT with a path",
             complete_request(
@@ -549,9 +544,9 @@ async fn every_protocol_violation_gets_the_error_that_the_rfc_requires() {
             ),
             Stream(PROTOCOL_ERROR),
         ),
-        // Should be malformed; it is refused all the same.
+        // Malformed according to the RFC; the proxy rejects it with 501 instead.
         (
-            "§8.5 CONNECT to nobody",
+            "§8.5 CONNECT without an authority",
             complete_request(1, &header_block(&[(":method", "CONNECT")])),
             Status(501),
         ),
@@ -560,12 +555,12 @@ async fn every_protocol_violation_gets_the_error_that_the_rfc_requires() {
             complete_request(1, &header_block(&[(":method", "CONNECT"), (":authority", "a:1")])),
             Status(501),
         ),
-        // §10.5: too much of what costs its sender nothing. One PING comes behind each case.
+        // §10.5: floods of frames that are cheap to send. The test sends one more PING after each case.
         ("§10.5 a hundred PINGs", ping.repeat(99), Alive),
-        ("§10.5 a PING more", ping.repeat(101), Connection(ENHANCE_YOUR_CALM)),
-        ("§10.5 SETTINGS without end", frame(SETTINGS, 0, 0, &[]).repeat(101), Connection(ENHANCE_YOUR_CALM)),
+        ("§10.5 a PING flood", ping.repeat(101), Connection(ENHANCE_YOUR_CALM)),
+        ("§10.5 a SETTINGS flood", frame(SETTINGS, 0, 0, &[]).repeat(101), Connection(ENHANCE_YOUR_CALM)),
         (
-            "§10.5 resets without end",
+            "§10.5 a RST_STREAM flood",
             (0..101)
                 .flat_map(|n| {
                     [pending_request(2 * n + 1, true), frame(RST_STREAM, 0, 2 * n + 1, one)].concat()
@@ -574,7 +569,7 @@ async fn every_protocol_violation_gets_the_error_that_the_rfc_requires() {
             Connection(ENHANCE_YOUR_CALM),
         ),
         (
-            "§10.5 CONTINUATION without end",
+            "§10.5 a CONTINUATION flood",
             [
                 frame(HEADERS, END_STREAM, 1, &get),
                 frame(CONTINUATION, 0, 1, &header_block(&[("x", &"y".repeat(120))]).repeat(100)).repeat(100),
@@ -583,12 +578,12 @@ async fn every_protocol_violation_gets_the_error_that_the_rfc_requires() {
             Connection(ENHANCE_YOUR_CALM),
         ),
         (
-            "§10.5 empty CONTINUATION without end",
+            "§10.5 a flood of empty CONTINUATION frames",
             [frame(HEADERS, END_STREAM, 1, &get), frame(CONTINUATION, 0, 1, &[]).repeat(10_000)].concat(),
             Connection(ENHANCE_YOUR_CALM),
         ),
         (
-            "§10.5 empty DATA without end",
+            "§10.5 a flood of empty DATA frames",
             [pending_request(1, false), frame(DATA, 0, 1, &[]).repeat(10_000)].concat(),
             Connection(ENHANCE_YOUR_CALM),
         ),
@@ -605,12 +600,12 @@ async fn every_protocol_violation_gets_the_error_that_the_rfc_requires() {
             let mut raw = RawH2Conn::connect(listen).await;
             raw.send(&[&frames[..], &frame(PING, 0, 0, b"the last")].concat()).await;
             let got = raw.outcome(want == Alive).await;
-            (got != want).then(|| format!("{what}: {got:?}, not {want:?}"))
+            (got != want).then(|| format!("{what}: got {got:?}, expected {want:?}"))
         });
     }
     let wrong: Vec<String> = checks.join_all().await.into_iter().flatten().collect();
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    // Each violation has ended no more than its own stream or connection.
+    // Each violation has closed only its own stream or connection.
     let mut raw = RawH2Conn::connect(listen).await;
     raw.send(&complete_request(1, &get)).await;
     assert_eq!(raw.outcome(false).await, Status(200));
@@ -626,20 +621,20 @@ async fn a_connection_with_an_invalid_preface_is_rejected() {
     for (what, bytes) in [
         // RFC 9113 §3.4.
         (
-            "another second half",
+            "a wrong second half of the preface",
             [b"PRI * HTTP/2.0\r\n\r\nXX\r\n\r\n", &frame(SETTINGS, 0, 0, &[])[..], &get].concat(),
         ),
         (
-            "another version",
+            "a wrong version",
             [b"PRI * HTTP/3.0\r\n\r\nSM\r\n\r\n", &frame(SETTINGS, 0, 0, &[])[..], &get].concat(),
         ),
-        ("no settings first", [PREFACE, &get].concat()),
-        ("an acknowledgement first", [PREFACE, &frame(SETTINGS, ACK, 0, &[])[..], &get].concat()),
+        ("no SETTINGS first", [PREFACE, &get].concat()),
+        ("a SETTINGS ACK first", [PREFACE, &frame(SETTINGS, ACK, 0, &[])[..], &get].concat()),
     ] {
         let mut raw = RawH2Conn(connect(listen).await);
         raw.send(&bytes).await;
         let all = read_to_end(&mut raw.0).await.unwrap_or_default();
-        // Frames or text: no answer of the origin is among them.
+        // Whether the proxy replies with frames or HTTP/1.1 text, no response from the origin is included.
         assert!(!all.windows(4).any(|bytes| bytes == b"200 "), "{what}: {all:?}");
         assert_eq!(requests.load(SeqCst), 0, "{what}");
     }
@@ -651,16 +646,16 @@ async fn a_draining_port_sends_goaway_twice_and_loses_no_stream_in_between() {
     let (proxy, listen) = serve_targets(Protocol::Http, &[origin.address]).await;
     let mut raw = RawH2Conn::connect(listen).await;
     raw.send(&complete_request(1, &get_header_block("/one", &[]))).await;
-    eventually("the request is there", || origin.accepted() == 1).await;
+    eventually("the request reaches the origin", || origin.accepted() == 1).await;
     let mut shutdown = JoinSet::new();
     shutdown.spawn(async move { proxy.shutdown(TIMEOUT).await });
-    // RFC 9113 §6.8: the first says that this is about to end, and takes everything.
+    // RFC 9113 §6.8: the first GOAWAY announces the shutdown, and has the highest possible stream ID.
     let (last, code) = read_goaway(&mut raw).await;
     assert_eq!((last, code), (0x7fff_ffff, NO_ERROR));
-    // One more was on its way.
+    // Another request was already in flight.
     raw.send(&complete_request(3, &get_header_block("/two", &[]))).await;
-    eventually("the second is there", || origin.accepted() == 2).await;
-    // The second GOAWAY comes once the PING behind the first one is answered.
+    eventually("the second request reaches the origin", || origin.accepted() == 2).await;
+    // The second GOAWAY is sent once the PING that follows the first one is acknowledged.
     let ping = loop {
         if let (PING, 0, 0, payload) = raw.read_frame().await.expect("a PING") {
             break payload;
@@ -681,7 +676,7 @@ async fn a_draining_port_sends_goaway_twice_and_loses_no_stream_in_between() {
     shutdown.join_next().await.unwrap().unwrap();
 }
 
-/// An origin that answers once it is told to.
+/// An origin that responds to one request for each permit that is added to the returned semaphore.
 async fn gated_origin() -> (Arc<Semaphore>, Origin) {
     let gate = Arc::new(Semaphore::new(0));
     let permits = Arc::clone(&gate);
@@ -699,7 +694,7 @@ async fn gated_origin() -> (Arc<Semaphore>, Origin) {
     (permits, origin)
 }
 
-/// The last stream and the code of the next GOAWAY. A PING that comes before it stays to be read.
+/// Returns the last stream ID and the error code of the next GOAWAY. Frames before it are discarded.
 async fn read_goaway(raw: &mut RawH2Conn) -> (u32, u32) {
     loop {
         let (kind, _, _, payload) = raw.read_frame().await.expect("a GOAWAY");

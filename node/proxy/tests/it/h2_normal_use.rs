@@ -1,5 +1,5 @@
-//! Ordinary use of HTTP/2, for as long as a client likes: none of it is taken for an attack, and none of it affects
-//! others on the same connection.
+//! Normal use of HTTP/2, however long it lasts, never triggers flood protection or affects other streams on the same
+//! connection.
 
 use flotilla_proxy::config::Protocol;
 
@@ -11,7 +11,7 @@ fn complete_request(stream: u32, block: &[u8]) -> Vec<u8> {
     frame(HEADERS, END_HEADERS | END_STREAM, stream, block)
 }
 
-/// Waits for the answer on this stream, and returns whether it is one.
+/// Waits for HEADERS or RST_STREAM on `stream`, and returns whether it was HEADERS.
 async fn receives_response(raw: &mut RawH2Conn, stream: u32) -> bool {
     loop {
         match raw.read_frame().await {
@@ -19,12 +19,12 @@ async fn receives_response(raw: &mut RawH2Conn, stream: u32) -> bool {
             Some((RST_STREAM, _, id, _)) if id == stream => return false,
             Some((GOAWAY, _, _, payload)) => panic!("GOAWAY {payload:?}"),
             Some(_) => {}
-            None => panic!("the connection has ended"),
+            None => panic!("the connection was closed"),
         }
     }
 }
 
-/// Answers `/`, and nothing else.
+/// An origin that responds to `GET /` and leaves all other requests pending.
 async fn origin() -> Origin {
     Origin::new(|mut stream| {
         Box::pin(async move {
@@ -61,7 +61,7 @@ async fn a_client_may_measure_bandwidth_with_a_ping_per_data_frame() {
     raw.send(&complete_request(1, &get_header_block("/", &[]))).await;
     let (mut bytes, mut pings) = (0, 0);
     loop {
-        let (kind, flags, _, payload) = raw.read_frame().await.expect("more of it");
+        let (kind, flags, _, payload) = raw.read_frame().await.expect("the connection stays open");
         assert_ne!(kind, GOAWAY, "after {bytes} bytes and {pings} pings");
         if kind == DATA {
             bytes += payload.len();
@@ -107,7 +107,7 @@ async fn a_malformed_request_does_not_affect_others_on_its_connection() {
         raw.send(&both.concat()).await;
         let mut outcomes = Vec::new();
         while outcomes.len() < 2 {
-            match raw.read_frame().await.expect("an answer to both") {
+            match raw.read_frame().await.expect("a response or a reset for both streams") {
                 (HEADERS, _, stream, _) => outcomes.push((stream, HEADERS)),
                 (RST_STREAM, _, stream, _) => outcomes.push((stream, RST_STREAM)),
                 (kind, ..) => assert_ne!(kind, GOAWAY, "{field:?}"),
@@ -118,7 +118,7 @@ async fn a_malformed_request_does_not_affect_others_on_its_connection() {
     }
 }
 
-/// Starts a long response to every request, and never finishes it.
+/// An origin that starts a long response to every request, and never finishes it.
 pub(crate) async fn endless_downloads() -> Origin {
     Origin::respond_once("HTTP/1.1 200 OK\r\ncontent-length: 9000000\r\n\r\n", AfterResponse::Hold).await
 }

@@ -1,6 +1,6 @@
-//! HTTP/2 towards endpoints: what one request or one answer does to the others, and how often a request is sent.
+//! Upstream HTTP/2: how one request or response affects others on its connection, and when requests are retried.
 //!
-//! The endpoints here speak frame by frame, so that they can do what no server library would.
+//! The endpoints here use raw frames, so that they can do what no server library would.
 
 use std::{
     net::SocketAddr,
@@ -35,11 +35,11 @@ const GET: u8 = 0x82;
 const POST: u8 = 0x83;
 const INTERNAL_ERROR: &[u8] = &[0, 0, 0, 2];
 
-/// The proxy's connection, as an endpoint has it.
+/// The endpoint's side of an HTTP/2 connection from the proxy.
 struct RawServer(RawH2Conn);
 
 impl RawServer {
-    /// Begins an HTTP/2 connection as a server that takes so many streams at a time.
+    /// Performs the server side of the HTTP/2 handshake, and advertises `max_streams` concurrent streams.
     async fn handshake(mut stream: TcpStream, max_streams: u32) -> Option<RawServer> {
         let mut preface = vec![0; PREFACE.len()];
         stream.read_exact(&mut preface).await.ok()?;
@@ -53,7 +53,7 @@ impl RawServer {
         self.0.send(frames).await;
     }
 
-    /// The next frame that is not about the connection. Settings are acknowledged.
+    /// Reads the next frame other than SETTINGS, GOAWAY or WINDOW_UPDATE. SETTINGS are acknowledged.
     async fn next_frame(&mut self) -> Option<(u8, u8, u32, Vec<u8>)> {
         loop {
             // There is no time limit here, because a connection may be idle.
@@ -70,7 +70,7 @@ impl RawServer {
         }
     }
 
-    /// Stream and method of the next request, as they are written (RFC 7541, appendix A).
+    /// Returns the stream ID and the HPACK-encoded method of the next request (RFC 7541, appendix A).
     async fn next_request(&mut self) -> Option<(u32, u8)> {
         loop {
             if let (HEADERS, _, stream, block) = self.next_frame().await? {
@@ -85,7 +85,7 @@ impl RawServer {
 }
 
 async fn start_proxy_with(origin: SocketAddr, change: impl FnOnce(&mut AppConfig)) -> (Proxy, SocketAddr) {
-    // One worker, so that the connections are of one.
+    // One worker, so that there is one connection pool.
     let proxy = proxy_with(|config| config.workers = 1);
     let (mut app, listen) = app(Http, &[origin]);
     app.pools.get_mut("default").unwrap().protocol = Http2;
@@ -100,13 +100,12 @@ async fn request_status(client: &mut TcpStream, method: &str, body: &str) -> u16
     status(&read_response(client).await.0)
 }
 
-/// How an endpoint breaks off a request that it has begun with.
+/// How an endpoint aborts a request that it has started to process.
 #[derive(Clone, Copy, Debug)]
 enum AbortMode {
     Stream,
     Connection,
-    /// The endpoint sends a GOAWAY that names this request as its last, and ends the connection without having answered
-    /// it.
+    /// The endpoint sends a GOAWAY with this request as its last stream, and closes the connection without responding.
     GoAway,
 }
 
@@ -146,7 +145,11 @@ async fn a_request_that_an_endpoint_has_started_to_process_is_retried_only_if_it
             ("GET", "", (200, 2)),
             ("PUT", "body", (200, 2)),
         ] {
-            assert_eq!(request_status(&mut client, "GET", "").await, 200, "over a connection that stays");
+            assert_eq!(
+                request_status(&mut client, "GET", "").await,
+                200,
+                "this request leaves a pooled connection"
+            );
             let before = requests.load(SeqCst);
             is_bad.store(true, SeqCst);
             let status = request_status(&mut client, method, body).await;
@@ -159,7 +162,7 @@ async fn a_request_that_an_endpoint_has_started_to_process_is_retried_only_if_it
     }
 }
 
-/// nginx and others end a connection in this way after some requests, and ignore those that are on their way.
+/// nginx and other servers send GOAWAY after a number of requests, and ignore those that are already in flight.
 #[tokio::test]
 async fn a_request_excluded_by_goaway_is_retried_with_its_body_on_a_new_connection() {
     let body = "body ".repeat(5_000);
@@ -197,7 +200,7 @@ async fn a_request_excluded_by_goaway_is_retried_with_its_body_on_a_new_connecti
     assert_eq!(origin.accepted(), 2);
 }
 
-/// Servers of gRPC refuse streams below the limit of their settings while they clean up after earlier ones.
+/// gRPC servers refuse streams below their advertised limit while they clean up earlier ones.
 #[tokio::test]
 async fn a_refused_stream_is_retried_on_another_connection() {
     let origin = Origin::new(|stream| {
@@ -260,7 +263,7 @@ async fn more_connections_are_opened_when_long_responses_reach_the_stream_limit(
         assert_eq!(status(&read_head(client).await.unwrap()), 200);
     }
     assert_eq!(max_open.load(SeqCst), STREAMS);
-    assert!(origin.accepted() <= 5, "{} connections for four times as much as one takes", origin.accepted());
+    assert!(origin.accepted() <= 5, "{} connections for four times the stream limit", origin.accepted());
 }
 
 #[tokio::test]
@@ -307,7 +310,7 @@ async fn clients_that_do_not_read_block_no_other_client() {
     // Wait until all buffers are full.
     let (mut before, deadline) = (0, Instant::now() + TIMEOUT);
     while before == 0 || sent.load(SeqCst) != before {
-        assert!(Instant::now() < deadline, "it never stops");
+        assert!(Instant::now() < deadline, "the origin was never blocked by flow control");
         before = sent.load(SeqCst);
         sleep(Duration::from_millis(150)).await;
     }
@@ -317,14 +320,14 @@ async fn clients_that_do_not_read_block_no_other_client() {
     }
 }
 
-/// The window of a connection is as small as that of a stream, if nobody says otherwise.
+/// By default, the connection window is as small as a stream window.
 #[tokio::test]
 async fn an_upload_that_an_endpoint_does_not_read_blocks_no_other_upload() {
     let origin = Origin::new(|stream| {
         Box::pin(async move {
             let Some(mut peer) = RawServer::handshake(stream, 100).await else { return };
             while let Some((kind, flags, stream, payload)) = peer.next_frame().await {
-                // The endpoint opens no window for data that it has not read.
+                // The endpoint sends no WINDOW_UPDATE for data that it has not read.
                 if kind == DATA && payload.starts_with(b"small") && flags & END_STREAM != 0 {
                     peer.respond(stream).await;
                 }
@@ -336,7 +339,7 @@ async fn an_upload_that_an_endpoint_does_not_read_blocks_no_other_upload() {
     let mut large = connect(listen).await;
     send(&mut large, "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 200000\r\n\r\n").await;
     send(&mut large, "x".repeat(200_000)).await;
-    // Long enough to see that it stands still.
+    // Long enough for the proxy to detect that the upload is stalled.
     sleep(Duration::from_millis(600)).await;
     let mut client = connect(listen).await;
     for _ in 0..3 {
@@ -385,8 +388,12 @@ async fn connections_that_received_goaway_do_not_accumulate() {
         client.unwrap();
     }
     let max_open = max_open.load(SeqCst);
-    assert!(max_open <= CLIENTS, "{max_open} at once for {CLIENTS} clients, {} in all", origin.accepted());
-    eventually("those that were ended are closed", || open.load(SeqCst) <= 2).await;
+    assert!(
+        max_open <= CLIENTS,
+        "{max_open} concurrent connections for {CLIENTS} clients, {} in total",
+        origin.accepted()
+    );
+    eventually("the connections that received GOAWAY are closed", || open.load(SeqCst) <= 2).await;
 }
 
 #[tokio::test]
@@ -396,17 +403,20 @@ async fn a_malformed_response_fails_only_its_own_stream() {
     let headers_only = |block: &[u8]| vec![(HEADERS, END_HEADERS | END_STREAM, block.to_vec())];
     let cases = [
         ("a name in upper case", headers_only(&upper)),
-        ("the same for the table", headers_only(&[OK, b"\x40\x07X-Upper\x01v"].concat())),
-        ("and by its number", headers_only(&[OK, b"\xbe"].concat())),
+        (
+            "an upper case name with incremental indexing",
+            headers_only(&[OK, b"\x40\x07X-Upper\x01v"].concat()),
+        ),
+        ("an upper case name from the dynamic table", headers_only(&[OK, b"\xbe"].concat())),
         ("a name with a space", headers_only(&[OK, b"\x00\x03a b\x01v"].concat())),
-        ("a value with a line in it", headers_only(&[OK, b"\x00\x01a\x03b\r\n"].concat())),
+        ("a value with CR and LF", headers_only(&[OK, b"\x00\x01a\x03b\r\n"].concat())),
         ("no status", headers_only(b"\x00\x01a\x01b")),
-        ("a status that is none", headers_only(b"\x08\x0299")),
-        ("a field of a request", headers_only(&[OK, b"\x84"].concat())),
-        ("a field of the connection", headers_only(&[OK, b"\x00\x0aconnection\x05close"].concat())),
-        ("a length that is another", headers_only(&[OK, b"\x0f\x0d\x015"].concat())),
-        ("a body without a head", vec![(DATA, END_STREAM, b"hi".to_vec())]),
-        ("room for nothing", vec![(WINDOW_UPDATE, 0, vec![0; 4])]),
+        ("an invalid status", headers_only(b"\x08\x0299")),
+        ("a request pseudo-header", headers_only(&[OK, b"\x84"].concat())),
+        ("a connection-specific header", headers_only(&[OK, b"\x00\x0aconnection\x05close"].concat())),
+        ("a wrong content-length", headers_only(&[OK, b"\x0f\x0d\x015"].concat())),
+        ("DATA before HEADERS", vec![(DATA, END_STREAM, b"hi".to_vec())]),
+        ("a window increment of zero", vec![(WINDOW_UPDATE, 0, vec![0; 4])]),
         (
             "a long head in three frames",
             vec![
@@ -426,7 +436,7 @@ async fn a_malformed_response_fails_only_its_own_stream() {
             let mut waiting = Vec::new();
             while let Some((stream, method)) = peer.next_request().await {
                 match method {
-                    // Answered when the next page has been.
+                    // A POST gets its response only after the next GET.
                     POST => {
                         waiting.push(stream);
                         pending.fetch_add(1, SeqCst);
@@ -450,14 +460,18 @@ async fn a_malformed_response_fails_only_its_own_stream() {
     let (mut pending_client, mut failing_client) = (connect(listen).await, connect(listen).await);
     for (number, (what, _)) in (1..).zip(cases) {
         send(&mut pending_client, "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 0\r\n\r\n").await;
-        eventually("it waits", || pending.load(SeqCst) == number).await;
+        eventually("the POST is pending at the origin", || pending.load(SeqCst) == number).await;
         assert_eq!(request_status(&mut failing_client, "GET", "").await, 502, "{what}");
-        assert_eq!(status(&read_response(&mut pending_client).await.0), 200, "beside {what}");
+        assert_eq!(
+            status(&read_response(&mut pending_client).await.0),
+            200,
+            "the request concurrent with {what}"
+        );
     }
     assert_eq!(origin.accepted(), 1);
 }
 
-/// nginx with its usual settings. It ends each connection after some requests, and ignores those that are on their way.
+/// With its usual settings, nginx closes each connection after a number of requests and ignores those in flight.
 #[tokio::test]
 async fn nginx_as_a_target_loses_no_request_however_often_it_closes_a_connection() {
     let authority = TestCa::new();
@@ -494,7 +508,7 @@ async fn nginx_as_a_target_loses_no_request_however_often_it_closes_a_connection
     }
 }
 
-/// An endpoint inside TLS that speaks HTTP/1.1 and HTTP/2, and the number of requests that came in HTTP/2.
+/// Returns a TLS endpoint that supports HTTP/1.1 and HTTP/2, and its count of HTTP/2 requests.
 async fn dual_protocol_origin(authority: &TestCa) -> (Origin, Arc<AtomicUsize>) {
     let http2_requests = Arc::<AtomicUsize>::default();
     let count = Arc::clone(&http2_requests);
@@ -522,7 +536,7 @@ async fn dual_protocol_origin(authority: &TestCa) -> (Origin, Arc<AtomicUsize>) 
                 Some(protocol) => {
                     format!("HTTP/1.1 101 Go\r\nconnection: upgrade\r\nupgrade: {protocol}\r\n\r\n")
                 }
-                None => panic!("an ordinary request goes in HTTP/2: {head}"),
+                None => panic!("a request without an upgrade must use HTTP/2: {head}"),
             };
             stream.write_all(reply.as_bytes()).await.unwrap();
             let (mut read, mut write) = tokio::io::split(stream);
@@ -562,13 +576,14 @@ async fn check_upgrades(configured: UpstreamProtocol) {
         assert_eq!((status(&response), header_value(&response, "upgrade")), (101, Some(protocol)));
         send(&mut client, "hello").await;
         assert_eq!(receive(&mut client, 5).await, b"hello");
-        assert_eq!(get(&mut plain_client, "/").await.0, 200, "pages go on as before");
+        assert_eq!(get(&mut plain_client, "/").await.0, 200, "ordinary requests still succeed");
     }
     assert_eq!(http2_requests.load(SeqCst), 4);
-    assert_eq!(origin.accepted(), 4, "one for the pages, and one for each change");
+    assert_eq!(origin.accepted(), 4, "one connection for ordinary requests, and one per upgrade");
 }
 
-/// An endpoint without TLS that takes requests in the version `knows`, and answers the other one as servers do.
+/// Returns a cleartext endpoint and its count of HTTP/2 requests. If `supported` is HTTP/1.1, it responds to the HTTP/2
+/// preface with 400, as real servers do.
 async fn cleartext_origin(supported: UpstreamProtocol) -> (Origin, Arc<AtomicUsize>) {
     let http2_requests = Arc::<AtomicUsize>::default();
     let count = Arc::clone(&http2_requests);
@@ -607,7 +622,7 @@ async fn only_grpc_requests_use_cleartext_http2_automatically() {
     for (supported, configured, expected) in [
         (Auto, Auto, 3),
         (UpstreamProtocol::Http1, Auto, 0),
-        // What the user has set comes first.
+        // A configured protocol takes precedence.
         (Auto, UpstreamProtocol::Http1, 0),
         (Auto, Http2, 9),
     ] {
@@ -697,7 +712,7 @@ async fn response_trailers_are_forwarded_after_a_body_with_a_content_length() {
 
 #[tokio::test]
 async fn request_trailers_are_forwarded_after_a_body_with_a_content_length() {
-    // Answers with the trailers as its fields.
+    // Returns the request trailers as response headers.
     let origin = Origin::new(|stream| {
         Box::pin(async move {
             let Ok(mut connection) = h2::server::handshake(stream).await else { return };
@@ -717,7 +732,7 @@ async fn request_trailers_are_forwarded_after_a_body_with_a_content_length() {
     let (mut client, connection) = h2::client::handshake(connect(listen).await).await.unwrap();
     let mut tasks = JoinSet::new();
     tasks.spawn(connection);
-    // The body of a PUT is kept for another try.
+    // The body of a PUT is buffered for a retry.
     for (method, length) in [("POST", 5), ("PUT", 5), ("POST", 50_000)] {
         let request =
             http::Request::builder().method(method).uri("http://a/").header("content-length", length);
@@ -733,7 +748,7 @@ async fn request_trailers_are_forwarded_after_a_body_with_a_content_length() {
 
 #[tokio::test]
 async fn a_grpc_call_may_be_idle_for_longer_than_an_upload() {
-    // Answers once the body has ended.
+    // Responds once the request body has ended.
     let origin = Origin::new(|stream| {
         Box::pin(async move {
             let Some(mut peer) = RawServer::handshake(stream, 100).await else { return };
@@ -766,7 +781,7 @@ async fn a_grpc_call_may_be_idle_for_longer_than_an_upload() {
     }
 }
 
-/// A server that speaks HTTP/2 alone. On a WebSocket it sends back what comes.
+/// Serves a connection as an HTTP/2-only server that echoes WebSocket data.
 async fn serve_http2_only(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     supports_websockets: bool,
@@ -821,7 +836,7 @@ async fn a_websocket_reaches_an_http2_only_endpoint() {
             let acceptor = acceptor.clone();
             Box::pin(async move {
                 let Some(acceptor) = acceptor else { return serve_http2_only(stream, true).await };
-                // The first client offers HTTP/1.1.
+                // The first connection offers only HTTP/1.1, so its handshake fails.
                 if let Ok(stream) = acceptor.accept(stream).await {
                     serve_http2_only(stream, true).await;
                 }
@@ -848,7 +863,7 @@ async fn a_websocket_reaches_an_http2_only_endpoint() {
             assert_eq!(header_value(&response, "sec-websocket-protocol"), Some("chat"));
             send(&mut client, "hello").await;
             assert_eq!(receive(&mut client, 5).await, b"hello");
-            // More than all windows on the way hold, and then the end, which comes back as well.
+            // More data than all windows on the path, followed by EOF, which is echoed as well.
             let long = vec![b'x'; 1_000_000];
             let (mut read, mut write) = client.split();
             let (mut back, upload) = (Vec::new(), async {
@@ -858,16 +873,20 @@ async fn a_websocket_reaches_an_http2_only_endpoint() {
             let (received, ()) =
                 timeout(TIMEOUT, async { tokio::join!(read.read_to_end(&mut back), upload) })
                     .await
-                    .expect("all of it in time");
+                    .expect("timed out waiting for the echo");
             assert!(received.unwrap() == long.len() && back == long);
         }
         let connections = if has_tls { 2 } else { 1 };
-        assert_eq!(origin.accepted(), connections, "{configured:?}: WebSockets share one");
-        assert_eq!(get(&mut connect(listen).await, "/").await.0, 418, "requests go on beside them");
+        assert_eq!(origin.accepted(), connections, "{configured:?}: WebSockets share one connection");
+        assert_eq!(
+            get(&mut connect(listen).await, "/").await.0,
+            418,
+            "ordinary requests still reach the endpoint"
+        );
     }
 }
 
-/// The target ends its direction at once and reads late. The client sends its data and leaves during a shutdown.
+/// The target half-closes immediately and reads late. The client sends its data and disconnects during a shutdown.
 async fn check_shutdown_waits_for_target(request: &str, expected_status: u16) {
     const DATA_BYTES: usize = 50_000;
     let (sender, mut accepted) = tokio::sync::mpsc::channel(1);
@@ -904,7 +923,7 @@ async fn check_shutdown_waits_for_target(request: &str, expected_status: u16) {
         }
     }
     assert_eq!(received, DATA_BYTES);
-    timeout(TIMEOUT, shutdown.join_all()).await.expect("the shutdown ends with the delivery");
+    timeout(TIMEOUT, shutdown.join_all()).await.expect("the shutdown ends once the data is delivered");
 }
 
 #[tokio::test]

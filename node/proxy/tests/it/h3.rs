@@ -1,4 +1,4 @@
-//! HTTP/3 as real clients speak it, and what becomes of their connections when something changes.
+//! HTTP/3 with real clients, and what happens to their connections on a configuration change, hot restart or shutdown.
 
 use std::{
     net::{SocketAddr, UdpSocket},
@@ -28,7 +28,7 @@ use crate::{
     tls_support::*,
 };
 
-/// An app on a TCP port with TLS and on the UDP port of the same number.
+/// Enables TLS on the app's TCP port, and adds HTTP/3 on the UDP port with the same number.
 pub(crate) fn with_http3(mut app: AppConfig, tls: TlsConfig) -> AppConfig {
     app.ports[0].tls = Some(TlsConfig { alpn: vec!["h2".to_owned(), "http/1.1".to_owned()], ..tls });
     let http3 = app.ports[0].http3();
@@ -45,7 +45,7 @@ pub(crate) async fn start_http3_proxy(origin: &Origin) -> (Proxy, SocketAddr, Te
     (proxy, listen, ca)
 }
 
-/// Opens a connection without any HTTP on it.
+/// Opens a QUIC connection without starting HTTP/3 on it.
 pub(crate) async fn connect_quic(
     client: crate::tls_support::Client,
     address: SocketAddr,
@@ -64,15 +64,15 @@ pub(crate) async fn connect_quic_with(
     let mut config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(config).unwrap()));
     config.transport_config(Arc::new(transport));
     let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-    // Browsers enlarge it too: the default buffer drops packets of a fast download. The system may grant less.
+    // Browsers also enlarge the receive buffer: the default drops packets of a fast download. The OS may grant less.
     let _limited = socket2::SockRef::from(&socket).set_recv_buffer_size(4 << 20);
     let endpoint = Endpoint::new(Default::default(), None, socket, Arc::new(quinn::TokioRuntime)).unwrap();
     let connecting = endpoint.connect_with(config, address, name).unwrap();
-    let connection = timeout(TIMEOUT, connecting).await.expect("a handshake in time")?;
+    let connection = timeout(TIMEOUT, connecting).await.expect("timed out waiting for the handshake")?;
     Ok((endpoint, connection))
 }
 
-/// A client's connection, driven until it is dropped.
+/// An HTTP/3 client connection, driven until it is dropped.
 pub(crate) struct Client {
     pub(crate) endpoint: Endpoint,
     pub(crate) quic: Connection,
@@ -97,7 +97,9 @@ impl Client {
     }
 
     pub(crate) async fn begin(&self, request: Request<()>) -> Result<Stream, StreamError> {
-        timeout(TIMEOUT, self.send.clone().send_request(request)).await.expect("a stream in time")
+        timeout(TIMEOUT, self.send.clone().send_request(request))
+            .await
+            .expect("timed out waiting for a stream")
     }
 
     pub(crate) async fn send_request(
@@ -118,9 +120,9 @@ impl Client {
         (response.status().as_u16(), String::from_utf8(body).unwrap())
     }
 
-    /// Waits until the connection ends.
+    /// Waits until the connection is closed.
     pub(crate) async fn closed(&self) -> ConnectionError {
-        timeout(TIMEOUT, self.quic.closed()).await.expect("an end in time")
+        timeout(TIMEOUT, self.quic.closed()).await.expect("timed out waiting for the close")
     }
 }
 
@@ -131,9 +133,12 @@ pub(crate) fn request(method: &str, path: &str) -> Request<()> {
 pub(crate) async fn collect_response(
     stream: &mut Stream,
 ) -> Result<(Response<()>, Vec<u8>, Option<HeaderMap>), StreamError> {
-    let response = timeout(TIMEOUT, stream.recv_response()).await.expect("a response in time")?;
+    let response =
+        timeout(TIMEOUT, stream.recv_response()).await.expect("timed out waiting for a response")?;
     let mut body = Vec::new();
-    while let Some(mut data) = timeout(TIMEOUT, stream.recv_data()).await.expect("data in time")? {
+    while let Some(mut data) =
+        timeout(TIMEOUT, stream.recv_data()).await.expect("timed out waiting for data")?
+    {
         while data.has_remaining() {
             let n = data.chunk().len();
             body.extend_from_slice(data.chunk());
@@ -144,7 +149,7 @@ pub(crate) async fn collect_response(
     Ok((response, body, trailers))
 }
 
-/// An origin that answers with the head that it got, and the body behind it.
+/// An origin that responds with the head and body of the request that it received.
 async fn echo_request_origin() -> Origin {
     Origin::new(|mut stream| {
         Box::pin(async move {
@@ -198,7 +203,7 @@ async fn alt_svc_is_sent_only_while_http3_is_enabled() {
         header_value(&response, "alt-svc").map(str::to_owned)
     };
     assert_eq!(alt_svc("web.test").await.as_deref(), Some("h3=\":443\"; ma=86400"));
-    // The port is the one that the client uses, which a balancer in front may have changed.
+    // Alt-Svc has the port that the client used, which may be that of a load balancer.
     assert_eq!(alt_svc("web.test:8443").await.as_deref(), Some("h3=\":8443\"; ma=86400"));
     let (mut without, _) = app(Protocol::Http, &[origin.address]);
     without.generation = 2;
@@ -208,12 +213,12 @@ async fn alt_svc_is_sent_only_while_http3_is_enabled() {
     assert_eq!(alt_svc("web.test").await, None);
 }
 
-/// A long body whose bytes tell their place.
+/// A body of consecutive 32-bit counters, so that lost or reordered bytes are detected.
 fn counter_body(bytes: usize) -> Vec<u8> {
     (0..u32::try_from(bytes / 4).unwrap()).flat_map(u32::to_le_bytes).collect()
 }
 
-/// An origin that sends every body back, in chunks.
+/// An origin that echoes every request body in chunks.
 async fn echo_origin() -> Origin {
     Origin::new(|mut stream| {
         Box::pin(async move {
@@ -249,7 +254,7 @@ async fn assert_echoed(client: &Client, bytes: usize) {
             receive.recv_response().await?;
             let mut got = Vec::new();
             while let Some(mut data) =
-                timeout(TIMEOUT * 3, receive.recv_data()).await.expect("data in time")?
+                timeout(TIMEOUT * 3, receive.recv_data()).await.expect("timed out waiting for data")?
             {
                 got.extend_from_slice(&data.copy_to_bytes(data.remaining()));
             }
@@ -309,7 +314,7 @@ async fn a_client_that_reads_the_response_only_after_its_upload_gets_an_early_41
     .await;
 }
 
-/// Carries datagrams between clients and the proxy, and loses some.
+/// Relays datagrams between a client and the proxy, and drops about one in `one_in`.
 async fn lossy_relay(proxy: SocketAddr, one_in: usize) -> (SocketAddr, Arc<AtomicUsize>, JoinSet<()>) {
     let front = Arc::new(tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap());
     let back = Arc::new(tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap());
@@ -324,7 +329,7 @@ async fn lossy_relay(proxy: SocketAddr, one_in: usize) -> (SocketAddr, Arc<Atomi
             loop {
                 let (n, sender) = from.recv_from(&mut datagram).await.unwrap();
                 count += 1;
-                // Neither the same place in every flight, nor in every run of the same length.
+                // Irregular spacing, so that the losses do not hit the same position in every flight of packets.
                 if (count * 7919 / 13).is_multiple_of(one_in) {
                     lost.fetch_add(1, SeqCst);
                     continue;
@@ -333,7 +338,7 @@ async fn lossy_relay(proxy: SocketAddr, one_in: usize) -> (SocketAddr, Arc<Atomi
                     *client.lock().unwrap() = Some(sender);
                     let _full = to.send(&datagram[..n]).await;
                 } else {
-                    let client = client.lock().unwrap().expect("it has asked");
+                    let client = client.lock().unwrap().expect("the client sends first");
                     let _full = to.send_to(&datagram[..n], client).await;
                 }
             }
@@ -362,14 +367,17 @@ async fn a_client_that_migrates_to_other_addresses_keeps_its_connection_and_its_
     let (mut send, mut receive) = client.begin(post).await.unwrap().split();
     receive.recv_response().await.unwrap();
     let (mut got, mut sent) = (Vec::new(), 0);
-    // Each new address leads to any of the two workers.
+    // Datagrams from a new address may reach either of the two workers.
     for piece in body.chunks(body.len() / 16) {
         client.endpoint.rebind(UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap();
         send.send_data(Bytes::copy_from_slice(piece)).await.unwrap();
         sent += piece.len();
         while got.len() + 60_000 < sent {
-            let mut data =
-                timeout(TIMEOUT, receive.recv_data()).await.expect("data in time").unwrap().unwrap();
+            let mut data = timeout(TIMEOUT, receive.recv_data())
+                .await
+                .expect("timed out waiting for data")
+                .unwrap()
+                .unwrap();
             got.extend_from_slice(&data.copy_to_bytes(data.remaining()));
         }
         let other = client.send_request(
@@ -379,7 +387,9 @@ async fn a_client_that_migrates_to_other_addresses_keeps_its_connection_and_its_
         assert_eq!(other.await.unwrap().1, b"abc");
     }
     send.finish().await.unwrap();
-    while let Some(mut data) = timeout(TIMEOUT, receive.recv_data()).await.expect("data in time").unwrap() {
+    while let Some(mut data) =
+        timeout(TIMEOUT, receive.recv_data()).await.expect("timed out waiting for data").unwrap()
+    {
         got.extend_from_slice(&data.copy_to_bytes(data.remaining()));
     }
     assert!(got == body, "{} of {} bytes", got.len(), body.len());
@@ -397,7 +407,7 @@ async fn a_traffic_shift_and_a_new_certificate_close_no_connection() {
     serve(&proxy, &app).await;
     let client = Client::new(&ca, listen).await;
     assert_eq!(client.get("/").await, (200, "one".into()));
-    assert!(connect_quic(ca.client(), listen, "new.test").await.is_err(), "there is no certificate for it");
+    assert!(connect_quic(ca.client(), listen, "new.test").await.is_err(), "new.test has no certificate yet");
     let mut next = AppConfig { generation: 2, ..app.clone() };
     next.pools.insert("default".into(), pool(&[two.address]));
     next.ports.truncate(1);
@@ -437,15 +447,17 @@ async fn a_closing_port_completes_its_requests_and_is_released_afterwards() {
     assert_eq!(slow.recv_response().await.unwrap().status(), 200);
     proxy.drain("web", 1).unwrap();
     proxy.remove("web", 1, None).unwrap();
-    // The client hears that no request will be answered, and its library asks no more.
+    // The idle client receives GOAWAY and sends no more requests. Its connection closes with H3_NO_ERROR.
     assert!(
         matches!(idle.closed().await, ConnectionError::ApplicationClosed(close) if close.error_code.into_inner() == 0x100)
     );
     assert!(UdpSocket::bind(listen).is_err(), "the port is still in use");
     release.send(true).unwrap();
-    let mut data = timeout(TIMEOUT, slow.recv_data()).await.expect("data in time").unwrap().unwrap();
+    let mut data =
+        timeout(TIMEOUT, slow.recv_data()).await.expect("timed out waiting for data").unwrap().unwrap();
     assert_eq!(data.copy_to_bytes(data.remaining()), "sl");
-    let mut data = timeout(TIMEOUT, slow.recv_data()).await.expect("data in time").unwrap().unwrap();
+    let mut data =
+        timeout(TIMEOUT, slow.recv_data()).await.expect("timed out waiting for data").unwrap().unwrap();
     assert_eq!(data.copy_to_bytes(data.remaining()), "ow");
     busy.closed().await;
     eventually("the port is free", || UdpSocket::bind(listen).is_ok()).await;
@@ -469,10 +481,10 @@ async fn a_hot_restart_passes_the_sockets_and_the_old_process_keeps_its_connecti
     next.inherit(old.hand_off_sockets().unwrap()).unwrap();
     next.serve("web", 1).unwrap();
     next.close_unused_inherited_sockets();
-    // Clients of both processes go on, wherever the kernel leads their datagrams, while the old one is ending.
+    // While the old process drains, clients of both processes are served, whichever one receives their datagrams.
     let mut ended = JoinSet::new();
     ended.spawn(old.shutdown(Duration::from_secs(20)));
-    // The old process may still take a client in the moment in which it begins to end.
+    // The old process may still accept a client just as its shutdown starts.
     let connect_to_next = async {
         loop {
             let new = Client::new(&ca, listen).await;
@@ -482,7 +494,7 @@ async fn a_hot_restart_passes_the_sockets_and_the_old_process_keeps_its_connecti
             }
         }
     };
-    let new = timeout(TIMEOUT, connect_to_next).await.expect("the next process takes clients");
+    let new = timeout(TIMEOUT, connect_to_next).await.expect("the new process accepts clients");
     for piece in body[50_000..].chunks(50_000) {
         assert_eq!(new.get("/").await, (200, "two".into()));
         client.endpoint.rebind(UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap();
@@ -491,7 +503,7 @@ async fn a_hot_restart_passes_the_sockets_and_the_old_process_keeps_its_connecti
     upload.finish().await.unwrap();
     assert!(collect_response(&mut upload).await.unwrap().1 == body);
     client.closed().await;
-    timeout(TIMEOUT, ended.join_next()).await.expect("the old process ends with its last client");
+    timeout(TIMEOUT, ended.join_next()).await.expect("the old process exits after its last client");
     assert_eq!(new.get("/").await, (200, "two".into()));
 }
 
@@ -508,7 +520,7 @@ async fn a_shutdown_closes_connections_without_an_error() {
         matches!(&end, ConnectionError::ApplicationClosed(close) if close.error_code.into_inner() == 0x100),
         "{end}"
     );
-    timeout(TIMEOUT, stopped.join_next()).await.expect("an end in time");
+    timeout(TIMEOUT, stopped.join_next()).await.expect("timed out waiting for the shutdown");
 }
 
 #[tokio::test]
@@ -533,7 +545,7 @@ async fn apps_share_a_port_by_sni() {
             (response.status().as_u16(), String::from_utf8(body).unwrap())
         };
         assert_eq!(fetch(&host).await, (200, name.into()));
-        assert_eq!(fetch("other.test").await.0, 421, "another connection may reach it");
+        assert_eq!(fetch("other.test").await.0, 421, "another host needs its own connection");
     }
     let refused = connect_quic(ca.client(), listen, "other.test").await.unwrap_err();
     assert!(refused.to_string().contains("no app has the name"), "{refused}");
@@ -552,9 +564,9 @@ async fn an_app_with_mtls_requires_a_client_certificate() {
     serve(&proxy, &with_http3(app, tls)).await;
     let trusted = connect_quic(ca.client().with_client_cert(&staff, "me"), listen, "web.test").await.unwrap();
     assert_eq!(Client::over(trusted).await.get("/").await, (200, "in".into()));
-    // In TLS 1.3 a client learns only after its own last message that it was refused.
+    // In TLS 1.3 a client is rejected only after it has completed its side of the handshake.
     if let Ok((_endpoint, anonymous)) = connect_quic(ca.client(), listen, "web.test").await {
-        let end = timeout(TIMEOUT, anonymous.closed()).await.expect("an end in time");
+        let end = timeout(TIMEOUT, anonymous.closed()).await.expect("timed out waiting for the close");
         assert!(end.to_string().contains("certificate"), "{end}");
     }
 }
@@ -579,8 +591,8 @@ async fn limits_and_access_rules_of_an_app_apply_to_http3() {
         ..app
     };
     serve(&proxy, &denied).await;
-    assert!(connect_quic(ca.client(), listen, "web.test").await.is_err(), "its address may not come in");
-    // A connection from before is asked to go, with its next request at the latest.
+    assert!(connect_quic(ca.client(), listen, "web.test").await.is_err(), "the client address is denied");
+    // An existing connection is closed, on its next request at the latest.
     let _refused = client.send_request(request("GET", "/"), &[]).await;
     client.closed().await;
 }
@@ -633,8 +645,10 @@ async fn chromium_loads_a_page_and_gets_an_early_413() {
     browser.arg(format!("--origin-to-force-quic-on={site}"));
     browser.arg(format!("--ignore-certificate-errors-spki-list={key}"));
     browser.arg(format!("--user-data-dir={}", profile.path().display())).arg(format!("https://{site}/"));
-    let output =
-        timeout(TIMEOUT * 6, browser.kill_on_drop(true).output()).await.expect("an end in time").unwrap();
+    let output = timeout(TIMEOUT * 6, browser.kill_on_drop(true).output())
+        .await
+        .expect("timed out waiting for Chromium")
+        .unwrap();
     let page = String::from_utf8_lossy(&output.stdout);
     assert!(
         page.contains("came by h3, and more, 413"),
@@ -653,7 +667,7 @@ async fn aioquic_completes_its_requests_despite_packet_loss() {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/h3_client.py");
     let mut client = tokio::process::Command::new(python);
     client.arg(script).arg(address.port().to_string()).arg(root).kill_on_drop(true);
-    let output = timeout(TIMEOUT * 3, client.output()).await.expect("an end in time").unwrap();
+    let output = timeout(TIMEOUT * 3, client.output()).await.expect("timed out waiting for aioquic").unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{text}{}", String::from_utf8_lossy(&output.stderr));
     assert_eq!(text.trim(), "20 requests, 4000000 bytes");

@@ -1,4 +1,4 @@
-//! The rules of HTTP/3 for those who break them, byte by byte, and its limits.
+//! HTTP/3 protocol violations, sent as raw bytes, and HTTP/3 limits.
 
 use std::{net::UdpSocket, time::Duration};
 
@@ -16,13 +16,13 @@ fn frame(kind: u8, payload: &[u8]) -> Vec<u8> {
     [&[kind, u8::try_from(payload.len()).unwrap()], payload].concat()
 }
 
-/// A list of fields: numbers of the static table, and what is written out behind them.
+/// Encodes a QPACK header block: the static table entries in `indexed`, followed by the literal headers in `more`.
 pub(crate) fn qpack_block(indexed: &[u8], more: &[(&str, &str)]) -> Vec<u8> {
     let mut block = vec![0, 0];
     block.extend(indexed.iter().map(|number| 0xc0 | number));
     for (name, value) in more {
         let length = |text: &str| u8::try_from(text.len()).unwrap();
-        // A name of seven bytes or more goes on in a second byte.
+        // A name length of seven or more continues in a second byte.
         match length(name) {
             short @ 0..7 => block.push(0x20 | short),
             long => block.extend([0x27, long - 7]),
@@ -32,7 +32,7 @@ pub(crate) fn qpack_block(indexed: &[u8], more: &[(&str, &str)]) -> Vec<u8> {
     block
 }
 
-/// `:method`, `:scheme` and `:path` of the simplest requests.
+/// Static table indexes of `:method`, `:scheme` and `:path` for the simplest requests.
 const GET: [u8; 3] = [17, 23, 1];
 const POST: [u8; 3] = [20, 23, 1];
 const HOST: (&str, &str) = (":authority", "web.test");
@@ -41,7 +41,7 @@ fn get() -> Vec<u8> {
     frame(HEADERS, &qpack_block(&GET, &[HOST]))
 }
 
-/// Sends bytes as a request, and returns the status of the answer or the code of the reset.
+/// Sends bytes on a request stream, and returns the response status or the error code of the stream reset.
 async fn send_raw_request(connection: &Connection, bytes: &[u8]) -> Result<u16, u64> {
     let (mut send, recv) = connection.open_bi().await.unwrap();
     send.write_all(bytes).await.unwrap();
@@ -51,17 +51,17 @@ async fn send_raw_request(connection: &Connection, bytes: &[u8]) -> Result<u16, 
 
 async fn recv_status(mut recv: RecvStream) -> Result<u16, u64> {
     let mut response = vec![0; 16];
-    match timeout(TIMEOUT, recv.read_exact(&mut response)).await.expect("an answer in time") {
+    match timeout(TIMEOUT, recv.read_exact(&mut response)).await.expect("timed out waiting for a response") {
         Err(quinn::ReadExactError::ReadError(ReadError::Reset(code))) => Err(code.into_inner()),
         other => {
             other.unwrap();
-            // Behind the header of the frame and the prefix of the list comes `:status`, as a number or written out.
+            // `:status` follows the frame header and the header block prefix, either indexed or as a literal.
             let start = response.iter().skip(1).position(|byte| *byte == 0).unwrap() + 3;
             Ok(match response[start] {
                 0x5f => std::str::from_utf8(&response[start + 3..start + 6]).unwrap().parse().unwrap(),
                 known => match known & 0x3f {
                     25 => 200,
-                    other => panic!("status number {other}"),
+                    other => panic!("unexpected static table index {other} for the status"),
                 },
             })
         }
@@ -69,7 +69,7 @@ async fn recv_status(mut recv: RecvStream) -> Result<u16, u64> {
 }
 
 async fn close_code(connection: &Connection) -> u64 {
-    match timeout(TIMEOUT, connection.closed()).await.expect("an end in time") {
+    match timeout(TIMEOUT, connection.closed()).await.expect("timed out waiting for the close") {
         ConnectionError::ApplicationClosed(close) => close.error_code.into_inner(),
         other => panic!("{other}"),
     }
@@ -83,14 +83,14 @@ async fn a_malformed_request_fails_only_its_own_stream() {
     let unknown = frame(0x21, b"whatever");
     for (request, want) in [
         (get(), Ok(200)),
-        // What is unknown is skipped.
+        // Unknown frames are skipped.
         ([&unknown[..], &get(), &unknown].concat(), Ok(200)),
         (frame(HEADERS, &qpack_block(&GET, &[HOST, ("X", "1")])), Err(0x10e)),
         (frame(HEADERS, &qpack_block(&GET, &[HOST, ("te", "gzip")])), Err(0x10e)),
         (frame(HEADERS, &qpack_block(&GET[1..], &[HOST])), Err(0x10e)),
         (frame(HEADERS, &qpack_block(&GET, &[HOST, HOST])), Err(0x10e)),
         (Vec::new(), Err(0x10e)),
-        // Less was announced than comes, and more.
+        // A body that is longer than its content-length, and one that is shorter.
         (
             [frame(HEADERS, &qpack_block(&POST, &[HOST, ("content-length", "2")])), frame(DATA, b"abc")]
                 .concat(),
@@ -101,7 +101,7 @@ async fn a_malformed_request_fails_only_its_own_stream() {
                 .concat(),
             Err(0x10e),
         ),
-        // CONNECT, alone and for WebTransport.
+        // Plain CONNECT, and extended CONNECT for WebTransport.
         (frame(HEADERS, &qpack_block(&[15], &[("host", "a"), (":authority", "a:1")])), Err(0x10e)),
         (frame(HEADERS, &qpack_block(&[15], &[(":authority", "a:1")])), Ok(501)),
         (frame(HEADERS, &qpack_block(&[15, 23, 1], &[HOST, (":protocol", "webtransport")])), Ok(501)),
@@ -115,7 +115,7 @@ async fn a_malformed_request_fails_only_its_own_stream() {
     let length = u32::try_from(block.len()).unwrap() | 0x8000_0000;
     let request = [&[HEADERS], &length.to_be_bytes()[..], &block].concat();
     let (mut send, recv) = connection.open_bi().await.unwrap();
-    // It is refused before all of it was read.
+    // The request is rejected before it has been read completely.
     let _stopped = send.write_all(&request).await;
     assert_eq!(recv_status(recv).await, Ok(431));
     assert_eq!(send_raw_request(&connection, &get()).await, Ok(200));
@@ -130,7 +130,7 @@ async fn a_connection_error_closes_the_connection() {
         (vec![], frame(DATA, b"abc"), 0x105),
         (vec![], frame(4, &[]), 0x105),
         (vec![], [get(), frame(2, &[])].concat(), 0x105),
-        // A list of fields that needs another table, and a frame that breaks off.
+        // A header block that refers to the dynamic table, and a truncated frame.
         (vec![], frame(HEADERS, &[0, 0, 0x80]), 0x200),
         (vec![], vec![HEADERS, 40, 0], 0x106),
         (vec![vec![control, 7, 1, 0]], vec![], 0x10a),
@@ -138,7 +138,7 @@ async fn a_connection_error_closes_the_connection() {
         (vec![[&[control], &settings[..], &settings].concat()], vec![], 0x105),
         (vec![[&[control], &settings[..]].concat(), vec![control]], vec![], 0x103),
         (vec![vec![1]], vec![], 0x103),
-        // The table that the client fills has no room.
+        // The client sets a QPACK dynamic table capacity above the limit of zero.
         (vec![vec![2, 0x3f, 1]], vec![], 0x201),
     ] {
         let (_endpoint, connection) = connect_quic(ca.client(), listen, "web.test").await.unwrap();
@@ -154,7 +154,7 @@ async fn a_connection_error_closes_the_connection() {
         assert_eq!(close_code(&connection).await, want, "{streams:x?} {request:x?}");
     }
     let (_endpoint, connection) = connect_quic(ca.client(), listen, "web.test").await.unwrap();
-    // An unknown stream is left alone, and the settings may not end.
+    // A stream of an unknown type is stopped without a connection error, but the control stream must stay open.
     let mut unknown = connection.open_uni().await.unwrap();
     unknown.write_all(&[0x21, 1, 2, 3]).await.unwrap();
     assert_eq!(timeout(TIMEOUT, unknown.stopped()).await.unwrap().unwrap(), Some(VarInt::from_u32(0x103)));
@@ -190,7 +190,10 @@ async fn a_cancelled_request_is_cancelled_at_the_origin_and_a_flood_closes_the_c
     send.finish().unwrap();
     eventually("the origin has the request", || origin.accepted() == 1).await;
     recv.stop(VarInt::from_u32(0x10c)).unwrap();
-    timeout(TIMEOUT, closed_rx.recv()).await.expect("the origin hears of it").unwrap();
+    timeout(TIMEOUT, closed_rx.recv())
+        .await
+        .expect("timed out waiting for the upstream connection to close")
+        .unwrap();
     for _ in 0..250 {
         cancel().await;
     }
@@ -232,7 +235,7 @@ async fn the_per_source_connection_limit_applies_to_quic() {
     let refused = connect_quic(ca.client(), listen, "web.test").await.unwrap_err();
     assert!(matches!(refused, ConnectionError::ConnectionClosed(_)), "{refused}");
     drop(one);
-    eventually("there is room again", || proxy.connections() < 2).await;
+    eventually("a connection permit is released", || proxy.connections() < 2).await;
     connect_quic(ca.client(), listen, "web.test").await.unwrap();
 }
 

@@ -1,4 +1,4 @@
-//! One side ends before the other: clients that have asked and only listen, and origins that break off.
+//! One side closes before the other: clients that half-close after their request, and origins that abort.
 
 use std::{io, io::Read, time::Duration};
 
@@ -23,7 +23,7 @@ use crate::{
 };
 
 const GET: &str = "GET / HTTP/1.1\r\nhost: a\r\n\r\n";
-/// How long to wait until the proxy has seen an end, because it does not report that.
+/// How long to wait for the proxy to notice a close, which it does not report.
 const SETTLE_TIME: Duration = Duration::from_millis(50);
 
 async fn start_proxy_with(
@@ -38,19 +38,20 @@ async fn start_proxy_with(
     (proxy, listen)
 }
 
-/// Reads everything up to the end, and returns how the connection ended.
+/// Reads until EOF or an error, and returns the bytes and how the connection ended.
 async fn read_all<R: AsyncRead + Unpin>(from: &mut R) -> (Vec<u8>, io::Result<usize>) {
     let mut bytes = Vec::new();
-    let end = timeout(TIMEOUT * 3, from.read_to_end(&mut bytes)).await.expect("an end in time");
+    let end =
+        timeout(TIMEOUT * 3, from.read_to_end(&mut bytes)).await.expect("timed out waiting for the close");
     (bytes, end)
 }
 
 fn body_of(response: &[u8]) -> &[u8] {
-    let head = response.windows(4).position(|bytes| bytes == b"\r\n\r\n").expect("a head");
+    let head = response.windows(4).position(|bytes| bytes == b"\r\n\r\n").expect("a complete response head");
     &response[head + 4..]
 }
 
-/// An origin that takes its time before each answer, and in the middle of a large one.
+/// An origin that pauses before each response and in the middle of its body.
 async fn slow_origin(body: Vec<u8>) -> Origin {
     Origin::new(move |mut stream| {
         let body = body.clone();
@@ -80,7 +81,7 @@ async fn a_client_that_half_closes_gets_every_response() {
         ("POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 5\r\n\r\nhello".to_owned(), b"ok".to_vec(), 1),
         (GET.repeat(3), b"ok".to_vec(), 3),
         ("GET / HTTP/1.0\r\n\r\n".to_owned(), b"ok".to_vec(), 1),
-        // Large enough to be moved inside the kernel.
+        // Large enough to be spliced.
         (GET.to_owned(), large, 1),
     ] {
         let origin = slow_origin(body.clone()).await;
@@ -101,7 +102,10 @@ async fn a_client_that_half_closes_gets_every_response() {
             assert_eq!(heads, responses, "{request:?}");
             assert_same(&got[got.len() - body.len()..], &body, &request);
         }
-        eventually("nothing is left", || proxy.connections() == 0 && proxy.status()[0].pins == 0).await;
+        eventually("all connections and requests have ended", || {
+            proxy.connections() == 0 && proxy.status()[0].pins == 0
+        })
+        .await;
     }
 }
 
@@ -126,7 +130,7 @@ async fn a_tls_client_may_half_close_with_and_without_close_notify() {
             }
             let (got, end) = read_all(&mut client).await;
             end.unwrap();
-            assert_same(body_of(&got), &body, &format!("{protocol:?}, with a word: {sends_close_notify}"));
+            assert_same(body_of(&got), &body, &format!("{protocol:?}, close_notify: {sends_close_notify}"));
         }
     }
 }
@@ -155,12 +159,15 @@ async fn a_reset_after_a_half_close_cancels_the_request() {
             read_head(&mut client).await.unwrap();
         }
         client.shutdown().await.unwrap();
-        eventually("the request is at the origin", || origin.accepted() == 1).await;
+        eventually("the request reaches the origin", || origin.accepted() == 1).await;
         sleep(SETTLE_TIME).await;
-        assert_eq!(proxy.status()[0].pins, 1, "it waits for its response");
+        assert_eq!(proxy.status()[0].pins, 1, "the request is still waiting for its response");
         reset(client);
-        timeout(TIMEOUT, receiver.recv()).await.expect("the origin hears of it").unwrap();
-        eventually("nothing is pinned", || proxy.status()[0].pins == 0 && proxy.connections() == 0).await;
+        timeout(TIMEOUT, receiver.recv())
+            .await
+            .expect("timed out waiting for the upstream connection to close")
+            .unwrap();
+        eventually("nothing is in flight", || proxy.status()[0].pins == 0 && proxy.connections() == 0).await;
     }
 }
 
@@ -171,7 +178,7 @@ async fn a_client_that_stops_its_upload_gets_the_whole_error_response() {
         Box::pin(async move {
             read_head(&mut stream).await.unwrap();
             send(&mut stream, rejection).await;
-            // The origin sees that no more comes, and sends the rest of its answer.
+            // The origin waits for EOF and then sends the rest of its response.
             wait_for_eof(&mut stream).await;
             send(&mut stream, "much").await;
         })
@@ -189,7 +196,7 @@ async fn wait_for_eof(stream: &mut TcpStream) {
     let _some = read_to_end(stream).await.unwrap();
 }
 
-/// How a body is wrapped when the client gets it.
+/// How a body is encoded when it reaches the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum BodyEncoding {
     Identity,
@@ -197,7 +204,7 @@ enum BodyEncoding {
     GzipChunked,
 }
 
-/// Number of bytes that reach the other side before a reset of their sender can destroy them: one window.
+/// Number of bytes that reach the peer before the sender's reset can discard them: one TCP window.
 const WINDOW_BYTES: usize = 60_000;
 
 #[tokio::test]
@@ -218,7 +225,7 @@ async fn data_that_an_origin_sent_before_aborting_arrives_before_the_error() {
             (chunk(&body, body.len()), &body, GET, BodyEncoding::Chunked),
             // In the middle of a chunk.
             (chunk(&body, 2_000_000), &body, GET, BodyEncoding::Chunked),
-            // For this client only the end of the connection says that this is all.
+            // For an HTTP/1.0 client, only the close of the connection delimits the body.
             (chunk(&body, body.len()), &body, http10, BodyEncoding::Identity),
             (chunk(&text, text.len()), &text, gzip, BodyEncoding::GzipChunked),
         ] {
@@ -228,10 +235,10 @@ async fn data_that_an_origin_sent_before_aborting_arrives_before_the_error() {
                     .await;
             let mut client = connect(listen).await;
             send(&mut client, request).await;
-            // It reads a little late, when all is over at the origin.
+            // The client starts reading only after the origin has closed.
             sleep(SETTLE_TIME * 2).await;
             let (got, end) = read_all(&mut client).await;
-            assert!(end.is_err(), "a reset, and not a clean end: {encoding:?}");
+            assert!(end.is_err(), "expected a reset, not a clean close: {encoding:?}");
             let mut got = body_of(&got).to_vec();
             if encoding != BodyEncoding::Identity {
                 got = decode_chunked(&got);
@@ -239,7 +246,7 @@ async fn data_that_an_origin_sent_before_aborting_arrives_before_the_error() {
             if encoding == BodyEncoding::GzipChunked {
                 let mut plain = Vec::new();
                 let end = flate2::read::GzDecoder::new(&got[..]).read_to_end(&mut plain);
-                assert!(end.is_err(), "what was read is not all");
+                assert!(end.is_err(), "the gzip stream must be truncated");
                 got = plain;
             }
             assert_same(&got, want, &format!("{encoding:?} {request:?}"));
@@ -252,7 +259,7 @@ fn decode_chunked(mut bytes: &[u8]) -> Vec<u8> {
     let mut body = Vec::new();
     while let Some(end) = bytes.windows(2).position(|line| line == b"\r\n") {
         let size = usize::from_str_radix(std::str::from_utf8(&bytes[..end]).unwrap(), 16).unwrap();
-        assert_ne!(size, 0, "the last chunk of a response that broke off");
+        assert_ne!(size, 0, "a truncated response must not have a last chunk");
         body.extend_from_slice(&bytes[end + 2..end + 2 + size]);
         bytes = &bytes[end + 2 + size + 2..];
     }
@@ -285,14 +292,15 @@ async fn a_reset_by_the_origin_reaches_the_client_after_the_data() {
                 read_all(&mut client).await
             } else {
                 let mut client = connect(listen).await;
-                // The origin does not take all of it.
+                // The origin reads only the first two bytes.
                 send(&mut client, if sends_extra { "go on" } else { "go" }).await;
                 sleep(SETTLE_TIME * 2).await;
                 read_all(&mut client).await
             };
-            assert_same(&got, &sent, "all of it");
-            assert!(end.is_err(), "a reset, and not a clean end");
-            eventually("it counts against the generation", || proxy.status()[0].tally.resets == 1).await;
+            assert_same(&got, &sent, "the data sent before the reset");
+            assert!(end.is_err(), "expected a reset, not a clean close");
+            eventually("the reset is counted for the generation", || proxy.status()[0].tally.resets == 1)
+                .await;
         }
     }
 }
@@ -314,9 +322,10 @@ async fn data_that_a_client_sent_before_its_reset_reaches_the_origin() {
     send(&mut client, &sent).await;
     sleep(SETTLE_TIME * 2).await;
     reset(client);
-    let (got, end) = timeout(TIMEOUT, receiver.recv()).await.expect("an end in time").unwrap();
-    assert_same(&got, &sent, "all of it");
-    assert!(end.is_err(), "a reset, and not a clean end");
+    let (got, end) =
+        timeout(TIMEOUT, receiver.recv()).await.expect("timed out waiting for the close").unwrap();
+    assert_same(&got, &sent, "the data sent before the reset");
+    assert!(end.is_err(), "expected a reset, not a clean close");
 }
 
 #[tokio::test]
@@ -337,19 +346,19 @@ async fn an_idle_stream_outlives_the_keep_alive_timeout_but_not_the_stream_idle_
         app.timeouts.stream_idle = Duration::from_millis(1_500);
     })
     .await;
-    // The one that still uploads has a response under way as well.
+    // The second request is still uploading while its response is in progress.
     for request in [GET, "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 9\r\n\r\nsome"] {
         let mut client = connect(listen).await;
         send(&mut client, request).await;
         let (got, end) = read_all(&mut client).await;
         assert_eq!(decode_chunked(body_of(&got)), b"data: 1\n\ndata: 2\n\n", "{request:?}");
-        assert!(end.is_err(), "cut, and not complete");
+        assert!(end.is_err(), "the response must be aborted, not completed");
     }
 }
 
 #[tokio::test]
 async fn a_forwarding_loop_fails_with_508() {
-    // Through one proxy that leads to itself, and through two that lead to each other.
+    // One proxy that forwards to itself, and two that forward to each other.
     let (one, other) = (proxy(), proxy());
     let (mut alone, listen) = app(Protocol::Http, &[free_addr()]);
     alone.pools = [("default".into(), pool(&[listen]))].into();
@@ -362,7 +371,7 @@ async fn a_forwarding_loop_fails_with_508() {
     serve(&other, &back).await;
     for listen in [listen, first, second] {
         let (status, body) = get(&mut connect(listen).await, "/").await;
-        assert!(status == 508 && body.contains("goes in circles"), "{status} {body}");
+        assert!(status == 508 && body.contains("forwarding loop detected"), "{status} {body}");
     }
 }
 
@@ -383,7 +392,7 @@ async fn the_last_response_arrives_although_the_client_sent_extra_bytes() {
     client.set_nodelay(true).unwrap();
     send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n").await;
     let mut upstream = origins.recv().await.unwrap();
-    // Old clients send this behind a request (RFC 9112 §2.2), and the proxy has not read it when it closes.
+    // Old clients send a CRLF after a request (RFC 9112 §2.2). It is still unread when the proxy closes.
     send(&mut client, "\r\n").await;
     send(&mut upstream, "HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nlast").await;
     let (response, end) = read_all(&mut client).await;

@@ -1,4 +1,4 @@
-//! HTTP requests.
+//! Proxying of HTTP/1.x requests.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::support::*;
 
 const GET: &str = "GET / HTTP/1.1\r\nhost: a\r\n\r\n";
 
-/// A client of a proxy in front of one origin that answers the first request with `answer`.
+/// Sends `request` through a new proxy to an origin that replies with `canned_response`. The response is not read.
 async fn send_via_proxy(
     canned_response: &str,
     after: AfterResponse,
@@ -98,7 +98,7 @@ async fn each_upstream_failure_has_its_own_status_code() {
     let (_proxy, mut client) =
         connect_to_new_proxy(&silent, |app| app.pools.get_mut("default").unwrap().targets.clear()).await;
     assert_eq!(get(&mut client, "/").await.0, 503);
-    assert_eq!(get(&mut client, "/").await.0, 503, "the connection goes on");
+    assert_eq!(get(&mut client, "/").await.0, 503, "the connection stays open");
 
     let (_proxy, listen) = serve_targets(Http, &[free_addr(), free_addr()]).await;
     let mut client = connect(listen).await;
@@ -117,14 +117,17 @@ async fn each_upstream_failure_has_its_own_status_code() {
         send_via_proxy("", AfterResponse::Close, "POST / HTTP/1.1\r\nhost: a\r\n\r\n").await;
     assert_eq!(status(&read_response(&mut client).await.0), 502);
 
-    // An address that drops what it gets: its SYNs are never answered.
+    // A black-holed address: SYNs get no reply.
     let (_proxy, mut client) = connect_to_new_proxy(&silent, |app| {
         app.pools.get_mut("default").unwrap().targets[0].address = "192.0.2.1:9".into();
         app.timeouts.connect = Duration::from_millis(300);
     })
     .await;
     let code = get(&mut client, "/").await.0;
-    assert!(code == 504 || code == 502, "504, or 502 on a machine without a route there: {code}");
+    assert!(
+        code == 504 || code == 502,
+        "expected 504, or 502 on a host without a route to the address: {code}"
+    );
 }
 
 #[tokio::test]
@@ -186,7 +189,7 @@ async fn a_truncated_response_causes_a_reset_and_never_a_clean_close() {
 
 #[tokio::test]
 async fn an_idempotent_request_is_retried_when_its_pooled_connection_closes() {
-    // The second request on each connection is read and never answered.
+    // The origin reads the second request on each connection and closes without responding.
     let origin = Origin::new(|mut stream| {
         Box::pin(async move {
             read_head(&mut stream).await.unwrap();
@@ -205,7 +208,7 @@ async fn an_idempotent_request_is_retried_when_its_pooled_connection_closes() {
     assert_eq!(
         status(&read_response(&mut client).await.0),
         502,
-        "what may have had an effect is not repeated"
+        "a non-idempotent request must not be retried"
     );
 }
 
@@ -245,7 +248,11 @@ async fn large_bodies_stream_both_ways() {
     let mut client = connect(listen).await;
     let total = 32 * MIB;
     send(&mut client, format!("PUT / HTTP/1.1\r\nhost: a\r\ncontent-length: {total}\r\n\r\n")).await;
-    assert_eq!(status(&read_head(&mut client).await.unwrap()), 200, "the response overtakes the request");
+    assert_eq!(
+        status(&read_head(&mut client).await.unwrap()),
+        200,
+        "the response starts before the request body"
+    );
     let (mut read, mut write) = client.split();
     let upload = async {
         let chunk = vec![b'x'; MIB];
@@ -265,7 +272,7 @@ async fn large_bodies_stream_both_ways() {
     tokio::join!(upload, download);
 }
 
-/// Answers each request with the length of its body, and with `wrong` if that is not what the sender counted up.
+/// An origin that responds with the length of the request body, or with `wrong` if it differs from `counter_bytes`.
 async fn verifying_origin() -> Origin {
     Origin::new(|mut stream| {
         Box::pin(async move {
@@ -283,7 +290,7 @@ async fn verifying_origin() -> Origin {
     .await
 }
 
-/// Bytes that say where they stand.
+/// Consecutive 32-bit counters, so that lost or reordered bytes are detected.
 fn counter_bytes() -> impl Iterator<Item = u8> {
     (0_u32..).flat_map(u32::to_le_bytes)
 }
@@ -294,11 +301,11 @@ async fn pipelined_uploads_arrive_intact_whether_spliced_or_copied() {
     let proxy = proxy();
     let (mut app, listen) = app(Http, &[origin.address]);
     serve(&proxy, &app).await;
-    // Around the sizes from which on the kernel moves a body, and those of the buffers and pipes on the way.
+    // Sizes around the splice threshold and around the sizes of the buffers and pipes on the path.
     let kib = 1024;
     let sizes = [0, 1, 24, 32, 64, 256, 1024, 3000].into_iter().flat_map(|size| [size * kib, size * kib + 1]);
     let sizes: Vec<usize> = sizes.collect();
-    // A mirror gets a copy, so those bodies have to come by.
+    // A mirror needs a copy, so mirrored bodies pass through user space.
     for is_mirrored in [false, true] {
         if is_mirrored {
             app.generation += 1;
@@ -322,8 +329,9 @@ async fn pipelined_uploads_arrive_intact_whether_spliced_or_copied() {
             let mut got = String::new();
             while got.matches("\r\n\r\n").count() < want.len() || !got.ends_with(want.last().unwrap()) {
                 let mut buffer = [0; 4096];
-                let n =
-                    tokio::time::timeout(TIMEOUT, read.read(&mut buffer)).await.expect("an answer in time");
+                let n = tokio::time::timeout(TIMEOUT, read.read(&mut buffer))
+                    .await
+                    .expect("timed out waiting for a response");
                 let n = n.unwrap();
                 assert!(n > 0, "{got}");
                 got += std::str::from_utf8(&buffer[..n]).unwrap();
@@ -346,7 +354,7 @@ async fn an_upload_continues_while_the_client_does_not_read_the_response() {
         Box::pin(async move {
             read_head(&mut stream).await.unwrap();
             let (mut read, mut write) = stream.split();
-            // More than all buffers on the way back can take.
+            // Larger than all buffers on the return path.
             let reply = async {
                 write.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 33554432\r\n\r\n").await.unwrap();
                 let _stopped = write.write_all(&vec![b'y'; 32 * MIB]).await;
@@ -363,8 +371,14 @@ async fn an_upload_continues_while_the_client_does_not_read_the_response() {
     let (_proxy, listen) = serve_targets(Http, &[origin.address]).await;
     let mut client = connect(listen).await;
     send(&mut client, format!("PUT / HTTP/1.1\r\nhost: a\r\ncontent-length: {total}\r\n\r\n")).await;
-    tokio::time::timeout(TIMEOUT, client.write_all(&vec![b'x'; total])).await.expect("not stuck").unwrap();
-    tokio::time::timeout(TIMEOUT, receiver.recv()).await.expect("the whole upload in time").unwrap();
+    tokio::time::timeout(TIMEOUT, client.write_all(&vec![b'x'; total]))
+        .await
+        .expect("the upload stalled")
+        .unwrap();
+    tokio::time::timeout(TIMEOUT, receiver.recv())
+        .await
+        .expect("timed out waiting for the whole upload")
+        .unwrap();
 }
 
 #[tokio::test]
@@ -393,7 +407,7 @@ async fn a_slow_reader_causes_backpressure_instead_of_filling_memory() {
         before = *receiver.borrow();
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
-    assert!(before < 64 * MIB, "{before} bytes of 256 MiB were taken from the origin");
+    assert!(before < 64 * MIB, "{before} bytes of 256 MiB were read from the origin");
 }
 
 #[tokio::test]
@@ -501,7 +515,7 @@ async fn a_slow_request_head_and_an_idle_connection_time_out() {
         connect_to_new_proxy(&origin, |app| app.timeouts.request_header = Duration::from_millis(300)).await;
     let start = Instant::now();
     for byte in b"GET / HTTP/1.1\r\nhost: a\r\nx: 0123456789" {
-        // The write may fail: the connection is ended before all is sent.
+        // The write may fail, because the proxy closes the connection before everything is sent.
         let _ended = client.write_all(&[*byte]).await;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -516,7 +530,7 @@ async fn a_slow_request_head_and_an_idle_connection_time_out() {
     assert!(start.elapsed() >= Duration::from_millis(200));
 }
 
-/// A time that is longer than a connection is idle before it is parked.
+/// Longer than the idle time after which a connection is parked.
 const IDLE: Duration = Duration::from_millis(2_300);
 
 #[tokio::test]
@@ -528,14 +542,14 @@ async fn a_parked_connection_resumes_with_its_state() {
         assert_eq!(get(&mut client, "/").await.0, 200);
         tokio::time::sleep(IDLE).await;
     }
-    // A head in two pieces, and the last that the connection may carry.
+    // A request head in two parts. This is the last request that the connection's limit allows.
     let (one, other) = GET.split_at(10);
     send(&mut client, one).await;
     tokio::time::sleep(IDLE).await;
     send(&mut client, other).await;
     assert_eq!(header_value(&read_head(&mut client).await.unwrap(), "connection"), Some("close"));
     assert_eq!(read_to_end(&mut client).await.unwrap(), b"ok");
-    eventually("it is gone", || proxy.connections() == 0).await;
+    eventually("the connection is closed", || proxy.connections() == 0).await;
 }
 
 #[tokio::test]
@@ -552,22 +566,22 @@ async fn a_parked_connection_closes_like_any_other() {
     let (proxy, client) = parked().await;
     assert_eq!(proxy.connections(), 1);
     drop(client);
-    eventually("it is gone", || proxy.connections() == 0).await;
+    eventually("the connection is closed", || proxy.connections() == 0).await;
 
-    // A parked connection is closed at the end of its idle time.
+    // A parked connection is closed by its idle timeout.
     let start = Instant::now();
     let (proxy, mut client) = parked().await;
     assert_eq!(read_to_end(&mut client).await.unwrap(), b"");
     assert!(start.elapsed() >= Duration::from_millis(2_900), "{:?}", start.elapsed());
-    eventually("it is gone", || proxy.connections() == 0).await;
+    eventually("the connection is closed", || proxy.connections() == 0).await;
 
-    // A parked connection is cut.
+    // A parked connection is force-closed.
     let (proxy, mut client) = parked().await;
     proxy.cut();
-    assert!(read_to_end(&mut client).await.is_err(), "a reset");
-    eventually("it is gone", || proxy.connections() == 0).await;
+    assert!(read_to_end(&mut client).await.is_err(), "expected a reset");
+    eventually("the connection is closed", || proxy.connections() == 0).await;
 
-    // A parked connection is closed by a node that stops, and soon.
+    // A parked connection is closed promptly on shutdown.
     let (proxy, mut client) = parked().await;
     let (ended, ()) = tokio::join!(read_to_end(&mut client), proxy.shutdown(Duration::from_millis(200)));
     assert_eq!(ended.unwrap(), b"");
@@ -592,7 +606,7 @@ async fn an_upgrade_becomes_a_tunnel_that_loses_no_byte() {
     .await;
     let (_proxy, listen) = serve_targets(Http, &[origin.address]).await;
     let mut client = connect(listen).await;
-    // What comes right behind the request is not HTTP, and neither refused nor lost.
+    // Bytes that directly follow the request are not HTTP, and must be neither rejected nor lost.
     send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\nconnection: upgrade\r\nupgrade: chat\r\n\r\n\n\0early")
         .await;
     assert_eq!(status(&read_head(&mut client).await.unwrap()), 101);
@@ -618,7 +632,11 @@ async fn an_upgrade_that_is_declined_is_an_ordinary_request() {
         GET,
     )
     .await;
-    assert_eq!(status(&read_response(&mut client).await.0), 502, "nobody asked for it");
+    assert_eq!(
+        status(&read_response(&mut client).await.0),
+        502,
+        "a 101 without an upgrade request is an error"
+    );
 }
 
 #[tokio::test]
@@ -644,10 +662,13 @@ async fn a_client_disconnect_cancels_its_request_at_the_origin() {
     let (proxy, listen) = serve_targets(Http, &[origin.address]).await;
     let mut client = connect(listen).await;
     send(&mut client, GET).await;
-    eventually("the request is at the origin", || origin.accepted() == 1).await;
+    eventually("the request reaches the origin", || origin.accepted() == 1).await;
     reset(client);
-    tokio::time::timeout(TIMEOUT, receiver.recv()).await.expect("the origin hears of it").unwrap();
-    eventually("nothing is pinned", || proxy.status()[0].pins == 0 && proxy.connections() == 0).await;
+    tokio::time::timeout(TIMEOUT, receiver.recv())
+        .await
+        .expect("timed out waiting for the upstream connection to close")
+        .unwrap();
+    eventually("nothing is in flight", || proxy.status()[0].pins == 0 && proxy.connections() == 0).await;
 }
 
 #[tokio::test]
@@ -684,7 +705,7 @@ async fn a_request_target_is_forwarded_with_its_characters_unchanged() {
     .await;
     let (_proxy, listen) = serve_targets(Http, &[origin.address]).await;
     let mut client = connect(listen).await;
-    // These targets are written as browsers leave them, as scripts do, and percent-encoded: nothing is changed.
+    // Request targets as browsers send them, as scripts send them, and percent-encoded: all are forwarded unchanged.
     for target in ["/?q=`x`|{y}^'", "/<a>\"b\"[c]\\?d=<e>", "/%60%3c%C3%A9?%22"] {
         assert_eq!(get(&mut client, target).await, (200, target.to_owned()));
     }

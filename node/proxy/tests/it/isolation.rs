@@ -38,11 +38,11 @@ const REQUESTS: usize = 100;
 /// How many digits follow the name of the app in a marker.
 const DIGITS: usize = 4;
 
-/// Checks that `output` has nothing of the other app, and no more than one marker. Returns that marker.
+/// Checks that `output` contains nothing from the other app, and at most one marker. Returns that marker.
 fn only_marker(app: &str, what: &str, output: &[u8]) -> Option<String> {
     let text = String::from_utf8_lossy(output);
     for other in APPS.into_iter().filter(|other| *other != app) {
-        assert!(!text.contains(other), "{what} of {app} has text of {other}: {text:.2000}");
+        assert!(!text.contains(other), "{what} of {app} contains text from {other}: {text:.2000}");
     }
     let markers = text.match_indices(app).filter_map(|(at, _)| text.get(at..at + app.len() + DIGITS));
     let markers: BTreeSet<&str> =
@@ -51,7 +51,7 @@ fn only_marker(app: &str, what: &str, output: &[u8]) -> Option<String> {
     markers.first().map(|marker| (*marker).to_owned())
 }
 
-/// A request as a header list of HTTP/2.
+/// A request, with its head as an HTTP/2 header list.
 struct Request {
     headers: Vec<(String, String)>,
     body: String,
@@ -166,7 +166,7 @@ impl Client {
 /// The requests that the targets of one app have received.
 type Received = Arc<Mutex<Vec<String>>>;
 
-/// A target that echoes requests in HTTP/1.1, and misbehaves as their paths say.
+/// A target that echoes HTTP/1.1 requests, and misbehaves as their paths specify.
 async fn http1_target(mut stream: TcpStream, received: Received) {
     while let Ok(head) = read_head(&mut stream).await {
         let mut echo = head.clone();
@@ -197,7 +197,7 @@ async fn http1_target(mut stream: TcpStream, received: Received) {
     }
 }
 
-/// The same in HTTP/2.
+/// Like [`http1_target`], but for HTTP/2.
 async fn http2_target(stream: TcpStream, received: Received) {
     let Ok(mut connection) = h2::server::handshake(stream).await else { return };
     let mut streams = JoinSet::new();
@@ -278,7 +278,8 @@ impl App {
         for number in version * 1000..version * 1000 + REQUESTS {
             let marker = format!("{}{number}", self.name);
             let request = Request::random(&marker, &mut random);
-            let response = timeout(TIMEOUT, client.exchange(&request)).await.expect("a response in time");
+            let response =
+                timeout(TIMEOUT, client.exchange(&request)).await.expect("timed out waiting for a response");
             if let Some(found) = only_marker(self.name, "a response", &response) {
                 assert_eq!(found, marker, "a response to another request");
                 echoes += 1;
@@ -289,14 +290,14 @@ impl App {
     }
 }
 
-/// Checks a record as `flotilla tap` and the trace exporter get it. Returns whether it is that of the last request.
+/// Checks a record as `flotilla tap` and the trace exporter receive it. Returns whether it belongs to the last request.
 fn check_record(record: &Record<'_>) -> bool {
     let texts = [record.method(), record.host(), record.path(), record.request_id(), record.trace_id()];
     let texts: Vec<&[u8]> = texts.into_iter().chain(record.headers().map(|(_, value)| value)).collect();
     let marker = only_marker(record.app(), "a record", &texts.join(&b' '));
     assert!(
         marker.is_none() || !record.method().is_empty(),
-        "an unparsed request has the text of {marker:?}"
+        "the record of an unparsed request contains {marker:?}"
     );
     record.path() == b"/last"
 }
@@ -330,7 +331,8 @@ async fn no_output_contains_data_from_another_request() {
     let tapped = async {
         let mut last = 0;
         while last < apps.len() {
-            let (lost, batch) = timeout(TIMEOUT * 3, tap.next()).await.expect("records in time").unwrap();
+            let (lost, batch) =
+                timeout(TIMEOUT * 3, tap.next()).await.expect("timed out waiting for records").unwrap();
             assert_eq!(lost, 0);
             last += batch.records().filter(check_record).count();
         }
@@ -338,7 +340,8 @@ async fn no_output_contains_data_from_another_request() {
     let traced = async {
         let mut last = 0;
         while last < apps.len() {
-            let batch = timeout(TIMEOUT * 3, traces.next()).await.expect("traces in time").unwrap();
+            let batch =
+                timeout(TIMEOUT * 3, traces.next()).await.expect("timed out waiting for traces").unwrap();
             last += batch.traces().filter(|trace| check_record(&trace.record)).count();
         }
     };

@@ -1,4 +1,4 @@
-//! User code on requests and responses: real tower layers around real requests.
+//! User-defined middleware: real tower layers applied to real requests and responses.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -26,7 +26,7 @@ use crate::{
     support::*,
 };
 
-/// A layer that lets requests pass that know the password, and counts the others.
+/// A layer that forwards requests with the right password, and rejects and counts the others.
 #[derive(Clone)]
 struct PasswordLayer {
     rejected: Arc<AtomicUsize>,
@@ -115,7 +115,10 @@ async fn layers_modify_requests_and_responses() {
         "back",
         MapResponseLayer::new(|mut response: Response<LayerBody>| {
             assert_eq!(response.body(), &LayerBody::Passing);
-            assert!(!response.headers().contains_key("content-length"), "framing is not shown");
+            assert!(
+                !response.headers().contains_key("content-length"),
+                "framing headers are hidden from layers"
+            );
             *response.status_mut() = StatusCode::IM_A_TEAPOT;
             response.headers_mut().remove("server");
             response.headers_mut().insert("x-back", HeaderValue::from_static("1"));
@@ -169,7 +172,7 @@ async fn a_layer_may_respond_directly_and_a_failing_layer_causes_a_500() {
     assert_eq!(refused.load(SeqCst), 2);
     let mut client = connect(listen).await;
     for _ in 0..3 {
-        assert_eq!(get(&mut client, "/").await, (403, "say the word\n".into()), "the connection goes on");
+        assert_eq!(get(&mut client, "/").await, (403, "say the word\n".into()), "the connection stays open");
     }
 }
 

@@ -1,4 +1,4 @@
-//! What may be in flight at once, who waits for it, and how often a client may ask.
+//! Concurrency limits, their wait queues, and rate limits.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,7 +31,7 @@ use crate::{
     support::*,
 };
 
-/// An origin that answers as many requests as it is allowed to, and counts those that it has.
+/// An origin that responds to one request per permit, and counts the requests in flight.
 struct GatedOrigin {
     origin: Origin,
     in_flight: Arc<AtomicUsize>,
@@ -55,7 +55,7 @@ async fn gated_origin(name: &'static str) -> GatedOrigin {
                 let mut byte = [0];
                 let is_allowed = tokio::select! {
                     permit = permits.acquire() => { permit.unwrap().forget(); true }
-                    // The client has gone, so nobody waits for the answer any more.
+                    // The proxy has closed the connection, so the response is no longer needed.
                     _closed = stream.peek(&mut byte) => false,
                 };
                 in_flight.fetch_sub(1, SeqCst);
@@ -74,10 +74,13 @@ async fn gated_origin(name: &'static str) -> GatedOrigin {
 }
 
 impl GatedOrigin {
-    /// Waits until the origin has got `n` requests in all.
+    /// Waits until the origin has received `n` requests in total.
     async fn wait_for_requests(&self, n: usize) {
         let mut seen = self.received.clone();
-        tokio::time::timeout(TIMEOUT, seen.wait_for(|seen| *seen >= n)).await.expect("in time").unwrap();
+        tokio::time::timeout(TIMEOUT, seen.wait_for(|seen| *seen >= n))
+            .await
+            .expect("timed out waiting for requests")
+            .unwrap();
     }
 }
 
@@ -96,13 +99,13 @@ async fn start_request(listen: SocketAddr, path: &str) -> TcpStream {
     client
 }
 
-/// Waits for the one client that is refused, removes it from `clients` and returns its answer.
+/// Waits for the one client that is rejected, removes it from `clients` and returns its response head.
 async fn take_rejected(clients: &mut Vec<TcpStream>) -> String {
     let refused = {
         let readable = clients.iter().map(|client| Box::pin(client.readable()));
         let (ready, at, _) = tokio::time::timeout(TIMEOUT, futures_util::future::select_all(readable))
             .await
-            .expect("one too many");
+            .expect("timed out waiting for a rejection");
         ready.unwrap();
         at
     };
@@ -153,18 +156,18 @@ async fn a_request_leaves_the_queue_on_timeout_and_on_client_disconnect() {
     origin.wait_for_requests(1).await;
     let mut late = start_request(listen, "/late").await;
     let (head, body) = read_response(&mut late).await;
-    assert_eq!((status(&head), body.as_str()), (503, "too many requests at once\n"));
+    assert_eq!((status(&head), body.as_str()), (503, "too many concurrent requests\n"));
     drop(late);
-    // From now on no waiting client reaches its timeout, but some go away.
+    // From now on no queued request times out, but some clients disconnect.
     config.generation = 2;
     config.limits.pending_timeout = TIMEOUT * 3;
     serve(&proxy, &config).await;
     for round in 2..5 {
         let mut clients = vec![start_request(listen, "/a").await, start_request(listen, "/b").await];
         assert_eq!(status(&take_rejected(&mut clients).await), 503);
-        // The other one waits, and goes.
+        // The other client is queued, and disconnects.
         clients.into_iter().for_each(reset);
-        eventually("only the first is there", || proxy.connections() == 1).await;
+        eventually("only the first client is connected", || proxy.connections() == 1).await;
         origin.permits.add_permits(1);
         assert_eq!(status(&read_response(&mut first).await.0), 200);
         first = start_request(listen, "/next").await;
@@ -195,7 +198,7 @@ async fn a_target_over_its_soft_limit_is_skipped_and_never_exceeds_its_hard_limi
     one.wait_for_requests(3).await;
     other.wait_for_requests(3).await;
     spawn_requests(2);
-    // Two more wait. Whoever answers first gets the next one.
+    // Two more requests are queued. The target that responds first gets the next one.
     one.permits.add_permits(2);
     one.wait_for_requests(5).await;
     one.permits.add_permits(3);
@@ -216,10 +219,10 @@ async fn tcp_sessions_are_also_queued_for_a_target() {
     let mut first = connect(listen).await;
     send(&mut first, "a").await;
     assert_eq!(receive(&mut first, 1).await, b"a");
-    // One of the two clients waits and the other one is refused, maybe before its `connect` has returned.
+    // One of the two clients is queued and the other is rejected, possibly before its `connect` has returned.
     let mut clients = [TcpStream::connect(listen).await, TcpStream::connect(listen).await];
     let ended = async |client: &mut io::Result<TcpStream>| match client {
-        Ok(stream) => read_to_end(stream).await.expect_err("a reset, not a clean end").kind(),
+        Ok(stream) => read_to_end(stream).await.expect_err("expected a reset, not a clean close").kind(),
         Err(error) => error.kind(),
     };
     let [one, other] = &mut clients;
@@ -257,16 +260,16 @@ async fn each_client_has_its_own_rate_limit() {
     assert_eq!(heads.each_ref().map(|head| status(head)), [200, 200, 200, 429]);
     assert!(header_value(&heads[3], "retry-after").unwrap().parse::<u64>().unwrap() >= 1);
     assert_eq!(status(&send_with("x-key: b").await), 200);
-    // A request without the field counts for the address of its client.
+    // A request without the header is limited by its client address.
     let keyless =
         [send_with("y: a").await, send_with("y: b").await, send_with("y: c").await, send_with("y: d").await];
     assert_eq!(keyless.each_ref().map(|head| status(head)), [200, 200, 200, 429]);
-    // A new generation with the same rate keeps the counts.
+    // A new generation with the same rate limit keeps the counters.
     config.generation = 2;
     config.retry = RetryConfig { attempts: 2, ..RetryConfig::default() };
     serve(&proxy, &config).await;
     assert_eq!(status(&send_with("y: e").await), 429);
-    // With a rate by route, all clients of a route count together.
+    // With a per-route rate limit, all clients of a route share one counter.
     config.generation = 3;
     config.routes = vec![RouteConfig::hosts("a", ["a"], "default")];
     config.limits.rate = rate(RateKey::Route);
@@ -316,16 +319,16 @@ async fn the_client_hello_and_proxy_header_timeouts_are_configurable() {
     let header = b"PROXY TCP4 192.0.2.1 192.0.2.2 1 2\r\n";
     for (what, prefix, short_timeout_proxy) in [
         ("a PROXY header", &b"PROXY TCP4 "[..], start(short, long).await),
-        ("a hello", &[&header[..], b"\x16\x03"].concat(), start(long, short).await),
+        ("a ClientHello", &[&header[..], b"\x16\x03"].concat(), start(long, short).await),
     ] {
         let (_long_timeout_proxy, listen) = start(long, long).await;
         let mut waiting = connect(listen).await;
         send(&mut waiting, prefix).await;
         let mut timed_out = connect(short_timeout_proxy.1).await;
         send(&mut timed_out, prefix).await;
-        // The connection is over, with a reset or without.
+        // The connection is closed, with or without a reset.
         let _ended = read_to_end(&mut timed_out).await;
-        // The one that came first is still waited for.
+        // The earlier connection, which has the long timeouts, is still open.
         let open = timeout(Duration::from_millis(50), waiting.read_u8()).await;
         assert!(open.is_err(), "{what}: {open:?}");
     }
@@ -349,7 +352,7 @@ async fn http2_limits_are_configurable_and_advertised() {
     let mut settings = BTreeMap::new();
     let mut window = 65_535;
     while settings.is_empty() || window == 65_535 {
-        let (kind, flags, stream, payload) = raw.read_frame().await.expect("it goes on");
+        let (kind, flags, stream, payload) = raw.read_frame().await.expect("the connection stays open");
         match (kind, flags & ACK, stream) {
             (SETTINGS, 0, 0) => settings.extend(payload.chunks(6).map(|one| {
                 let (id, value) = one.split_at(2);
@@ -374,5 +377,5 @@ async fn each_worker_releases_memory_while_idle() {
             WORKERS.lock().unwrap().insert(name);
         }
     });
-    eventually("both workers give back", || WORKERS.lock().unwrap().len() == 2).await;
+    eventually("both workers release memory", || WORKERS.lock().unwrap().len() == 2).await;
 }

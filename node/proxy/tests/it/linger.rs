@@ -1,4 +1,4 @@
-//! A download arrives whole when its connection closes gracefully, although the client reads slowly or pauses.
+//! A download arrives intact when its connection closes gracefully, even if the client reads slowly or pauses.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -18,10 +18,10 @@ use crate::{
     tls_support::{TestCa, tls_over},
 };
 
-/// Size of a download. It fits into the send buffer of the proxy, so it has long been written when the client reads it.
+/// Size of a download. It fits into the proxy's send buffer, so it is fully written long before the client reads it.
 const SIZE: usize = 1 << 20;
 const BYTES_PER_SECOND: u64 = 400_000;
-/// A pause of a client that is longer than any wait for a client that has received everything.
+/// A client's pause, longer than the proxy ever waits for a client that has received everything.
 const PAUSE: Duration = Duration::from_secs(3);
 const DRAIN: Duration = Duration::from_secs(60);
 
@@ -49,11 +49,12 @@ async fn pace(bytes: usize) {
     sleep(Duration::from_micros(bytes as u64 * 1_000_000 / BYTES_PER_SECOND)).await;
 }
 
-/// Reads to the end of the stream, which must be a clean one, and returns the number of bytes of the download.
+/// Reads until EOF, panicking on a reset, and returns the size of the download in bytes.
 async fn read_slowly(stream: &mut (impl AsyncRead + Unpin)) -> usize {
     let (mut buffer, mut received) = (vec![0; 16 << 10], Vec::new());
     loop {
-        let n = timeout(TIMEOUT, stream.read(&mut buffer)).await.expect("data in time").unwrap();
+        let n =
+            timeout(TIMEOUT, stream.read(&mut buffer)).await.expect("timed out waiting for data").unwrap();
         if n == 0 {
             return received.iter().rev().take_while(|byte| **byte == b'x').count();
         }
@@ -281,7 +282,7 @@ async fn tunnels_and_tcp_sessions_deliver_everything_during_a_shutdown() {
 
 #[tokio::test]
 async fn a_tls_client_that_pauses_gets_the_buffered_records() {
-    // The response is larger than the buffers of the sockets and ends in the buffer of the TLS session.
+    // The response is larger than the socket buffers, so its end stays in the buffer of the TLS session.
     const SMALL: usize = 80 << 10;
     let origin = Origin::respond_once(response_of(SMALL), AfterResponse::Close).await;
     let ca = TestCa::new();

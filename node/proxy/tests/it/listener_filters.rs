@@ -1,4 +1,4 @@
-//! What comes before the protocol: TLS, PROXY headers, who may connect.
+//! The steps before the application protocol: TLS, PROXY headers and connection access control.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -26,7 +26,10 @@ async fn round_trip<S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin>(
 ) -> String {
     stream.write_all(text.as_bytes()).await.unwrap();
     let mut back = vec![0; text.len()];
-    tokio::time::timeout(TIMEOUT, stream.read_exact(&mut back)).await.expect("an echo in time").unwrap();
+    tokio::time::timeout(TIMEOUT, stream.read_exact(&mut back))
+        .await
+        .expect("timed out waiting for the echo")
+        .unwrap();
     String::from_utf8(back).unwrap()
 }
 
@@ -46,7 +49,7 @@ async fn tls_termination_forwards_data_and_eof_in_both_directions() {
         let mut stream = tls(&connector, listen, "web.test").await.unwrap();
         assert_eq!((version(&stream), alpn(&stream)), (want, "echo".to_owned()));
         assert_eq!(round_trip(&mut stream, "hello").await, "hello");
-        // This is more than any buffer on the way takes, so it is read while it is written.
+        // This is larger than all buffers on the path, so it must be read while it is written.
         let sent: Vec<u8> = (0..3_000_000u32).flat_map(|n| n.to_le_bytes()).collect();
         let (mut read, mut write) = tokio::io::split(stream);
         let mut got = Vec::new();
@@ -91,7 +94,7 @@ async fn a_reloaded_certificate_applies_to_new_handshakes_and_closes_no_connecti
     serve(&proxy, &with_tls(app, ca.tls(&["web"]))).await;
     let mut old = tls(&ca.client().connector(), listen, "web.test").await.unwrap();
     assert_eq!(certificate(&old), &first);
-    // A file that is no certificate changes nothing.
+    // An invalid certificate file is ignored.
     std::fs::write(ca.directory.path().join("web.pem"), "rubbish").unwrap();
     tokio::time::sleep(Duration::from_millis(2_500)).await;
     let still = tls(&ca.client().connector(), listen, "web.test").await.unwrap();
@@ -103,7 +106,7 @@ async fn a_reloaded_certificate_applies_to_new_handshakes_and_closes_no_connecti
         if *certificate(&new) == second {
             break;
         }
-        assert!(tokio::time::Instant::now() < deadline, "the new certificate never came");
+        assert!(tokio::time::Instant::now() < deadline, "the new certificate was never served");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     assert_eq!(round_trip(&mut old, "still here").await, "still here");
@@ -122,7 +125,7 @@ async fn a_tls_session_is_resumed_on_any_worker_and_after_a_traffic_shift() {
         let connector = ca.client().with_versions(versions).connector();
         let mut first = tls(&connector, listen, "web.test").await.unwrap();
         assert!(!is_resumed(&first));
-        // The tickets of TLS 1.3 come with the first bytes, so some are exchanged before the next connection.
+        // TLS 1.3 tickets arrive with the first application data, so exchange some before the next connection.
         assert_eq!(round_trip(&mut first, "x").await, "x");
         for _ in 0..8 {
             let mut next = tls(&connector, listen, "web.test").await.unwrap();
@@ -157,10 +160,10 @@ async fn the_minimum_version_and_client_certificates_are_enforced() {
     let mut stream = tls(&friend, listen, "web.test").await.unwrap();
     assert_eq!(round_trip(&mut stream, "hello").await, "hello");
     for (case, connector) in [
-        ("nobody", ca.client().connector()),
-        ("stranger", ca.client().with_client_cert(&other_ca, "stranger").connector()),
+        ("no certificate", ca.client().connector()),
+        ("untrusted certificate", ca.client().with_client_cert(&other_ca, "stranger").connector()),
     ] {
-        // In TLS 1.3 the client is done before the server has looked at its certificate.
+        // In TLS 1.3 the client completes the handshake before the server has verified its certificate.
         let mut stream = tls(&connector, listen, "web.test").await.unwrap();
         let _ignored = stream.write_all(b"hello").await;
         let error = stream.read_u8().await.expect_err(case);
@@ -184,7 +187,7 @@ async fn a_client_that_does_not_complete_the_handshake_is_disconnected() {
     send(&mut plaintext, "GET / HTTP/1.1\r\n\r\n").await;
     assert_eq!(read_to_end(&mut silent).await.unwrap(), b"");
     let _alert = read_to_end(&mut plaintext).await;
-    eventually("both are gone", || proxy.connections() == 0).await;
+    eventually("both connections are closed", || proxy.connections() == 0).await;
     assert_eq!(origin.accepted(), 0);
 }
 
@@ -209,7 +212,7 @@ fn host_route(name: &str, host: &str, pool: &str) -> RouteConfig {
 
 #[tokio::test]
 async fn tls_passthrough_routes_sessions_by_sni() {
-    // Each origin ends TLS itself, in a proxy of its own.
+    // Each origin is an app on a second proxy, which terminates TLS.
     let ca = TestCa::new();
     let a = ca.issue("a", &["a.test"]);
     let b = ca.issue("b", &["b.test", "x.b.test"]);
@@ -239,14 +242,14 @@ async fn tls_passthrough_routes_sessions_by_sni() {
         assert_eq!(certificate(&stream), want, "{name}");
         assert_eq!(round_trip(&mut stream, name).await, name);
     }
-    // A name that no app has, and bytes that are no TLS, are reset at once.
+    // An unknown server name and non-TLS bytes cause an immediate reset.
     tls(&connector, listen, "nobody.test").await.unwrap_err();
     let mut plain = connect(listen).await;
     send(&mut plain, "GET / HTTP/1.1\r\n\r\n").await;
     assert_reset(&mut plain).await;
 }
 
-/// An origin that sends back what it gets, PROXY header included, up to the client's `!`.
+/// An origin that echoes what it receives, including the PROXY header, up to the client's `!`.
 async fn raw_echo_origin() -> Origin {
     Origin::new(|mut stream| {
         Box::pin(async move {
@@ -269,7 +272,7 @@ fn enable_proxy_protocol(app: &mut AppConfig, mode: ProxyProtocol) {
 }
 
 async fn exchange(listen: SocketAddr, sent: &[u8]) -> std::io::Result<String> {
-    // A refused one may be reset before this returns.
+    // A rejected connection may be reset before `connect` returns.
     let mut stream = tokio::net::TcpStream::connect(listen).await?;
     stream.write_all(sent).await?;
     read_to_end(&mut stream).await.map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
@@ -285,7 +288,7 @@ async fn the_client_address_from_a_trusted_proxy_is_forwarded() {
     serve(&proxy, &app).await;
     let line = "PROXY TCP4 192.0.2.7 198.51.100.1 1234 80\r\n";
     assert_eq!(exchange(listen, format!("{line}hi!").as_bytes()).await.unwrap(), format!("{line}hi"));
-    // Byte by byte it is the same.
+    // The result is the same when the header arrives byte by byte.
     let mut slow = connect(listen).await;
     for byte in format!("{line}hi!").bytes() {
         send(&mut slow, [byte]).await;
@@ -296,7 +299,7 @@ async fn the_client_address_from_a_trusted_proxy_is_forwarded() {
     let local = exchange(listen, b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0hi!").await.unwrap();
     assert!(local.starts_with("PROXY TCP4 127.0.0.1 127.0.0.1 "), "{local}");
     assert!(local.ends_with(&format!(" {}\r\nhi", listen.port())), "{local}");
-    // No header, a broken one, or nothing at all.
+    // A missing or malformed header is rejected.
     assert!(exchange(listen, b"hi!").await.is_err());
     assert!(exchange(listen, b"PROXY TCP4 nonsense\r\nhi!").await.is_err());
     assert_eq!(origin.accepted(), 3);
@@ -318,7 +321,7 @@ async fn accept_mode_serves_connections_with_and_without_a_proxy_header() {
         assert!(from.starts_with("PROXY TCP4 127.0.0.1 127.0.0.1 "), "{received}");
         assert_eq!(format!("{forwarded}!"), sent);
     }
-    // One client speaks slowly, and another waits to be spoken to.
+    // One client sends byte by byte, and another waits for the server to send first.
     let mut slow = connect(listen).await;
     for byte in "POST!".bytes() {
         send(&mut slow, [byte]).await;
@@ -427,7 +430,7 @@ async fn the_per_source_connection_limit_spans_all_generations_of_an_app() {
     assert_eq!(round_trip(&mut second, "x").await, "x");
     assert_reset_at(listen).await;
     drop(first);
-    eventually("its place is free", || proxy.connections() == 1).await;
+    eventually("the connection permit is released", || proxy.connections() == 1).await;
     let mut third = connect(listen).await;
     assert_eq!(round_trip(&mut third, "x").await, "x");
 }
@@ -438,7 +441,7 @@ async fn proxy_protocol_without_trusted_proxies_is_rejected() {
     app.ports =
         vec![PortConfig { proxy_protocol: ProxyProtocol::Accept, ..PortConfig::new(listen, Protocol::Tcp) }];
     let error = proxy().prepare(app).await.unwrap_err();
-    assert!(error.to_string().contains("from nobody"), "{error}");
+    assert!(error.to_string().contains("has no trusted proxies"), "{error}");
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Access logs, as files, receivers of syslog and readers get them.
+//! Access logs as written to files, sent to syslog servers and streamed to subscribers.
 
 use std::{fs, path::Path, process::Stdio, sync::Arc, time::Duration};
 
@@ -62,7 +62,7 @@ async fn each_request_is_logged_with_its_outcome() {
     send(&mut client, "no request\r\n\r\n").await;
     assert_eq!(status(&read_response(&mut client).await.0), 400);
     eventually("four lines", || lines(&path).len() == 4).await;
-    // The last connection may belong to another worker, whose lines come when they come.
+    // The last connection may belong to another worker, so the order of the lines is not fixed.
     let all = json(&path);
     let line_for =
         |path: &str| all.iter().find(|line| line["path"] == path).unwrap_or_else(|| panic!("{all:?}"));
@@ -135,7 +135,7 @@ async fn a_tcp_session_is_logged_when_it_ends() {
     let mut client = connect(listen).await;
     send(&mut client, "hello").await;
     assert_eq!(receive(&mut client, 5).await, b"hello");
-    assert!(lines(&path).is_empty(), "it has not ended");
+    assert!(lines(&path).is_empty(), "the session has not ended yet");
     client.shutdown().await.unwrap();
     assert_eq!(read_to_end(&mut client).await.unwrap(), b"");
     eventually("a line", || lines(&path).len() == 1).await;
@@ -183,7 +183,7 @@ async fn a_tunnel_is_logged_once_with_all_its_bytes() {
     assert_eq!((numbers, line["end"].as_str()), ([Some(101), Some(4), Some(4)], Some("done")), "{line}");
 }
 
-/// logrotate renames the file, and may tell the program by a signal; here nobody has to be told.
+/// logrotate renames the file and may signal the program. The proxy needs no signal.
 #[tokio::test]
 async fn a_log_file_is_reopened_after_a_rename() {
     let (directory, origin) = (TempDir::new().unwrap(), Origin::http("hello").await);
@@ -263,14 +263,14 @@ async fn syslog_messages_arrive_over_udp_tcp_and_a_unix_socket() {
 
 #[tokio::test]
 async fn a_stalled_syslog_server_does_not_slow_requests() {
-    // It accepts the connection, and never reads.
+    // The connection is established, but never read.
     let stuck = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let to = LogTo::SyslogTcp(stuck.local_addr().unwrap().to_string());
-    // More than all buffers between them hold.
+    // The log lines exceed all buffers between the proxy and the syslog server.
     let headers: Vec<String> = (0..15).map(|number| format!("x-long-{number}")).collect();
     let long: String = headers.iter().map(|name| format!("{name}: {}\r\n", "x".repeat(4000))).collect();
     let proxy = proxy();
-    // The proxy answers by itself.
+    // The proxy responds directly, with a redirect.
     let (mut app, listen) = app(Protocol::Http, &[free_addr()]);
     app.ports[0].redirect_https = Some(443);
     serve(&proxy, &with_log(app, LogConfig { to, headers, ..LogConfig::default() })).await;
@@ -317,7 +317,7 @@ async fn an_app_without_a_log_is_recorded_only_while_it_has_a_subscriber() {
     get(&mut client, "/unseen").await;
     let mut others = proxy.watch_log("other");
     get(&mut client, "/unseen").await;
-    // What the first reader saw was kept.
+    // The records that the first subscriber received were retained.
     assert!(timeout(TIMEOUT, others.next()).await.unwrap().is_some());
     assert!(timeout(Duration::from_millis(300), others.next()).await.is_err(), "nothing else was recorded");
 }

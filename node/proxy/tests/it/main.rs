@@ -1,4 +1,4 @@
-//! The proxy as its users see it: real sockets on loopback, a few threads, no mocks.
+//! Integration tests of the proxy: real sockets on loopback, a few threads, no mocks.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -11,7 +11,7 @@ mod frames;
 mod name_server;
 mod network;
 #[path = "../../../../chaos-tests/src/peers.rs"]
-#[allow(unreachable_pub, clippy::print_stderr, reason = "it is in the library there")]
+#[allow(unreachable_pub, clippy::print_stderr, reason = "the file is shared with the chaos-tests library")]
 mod peers;
 mod support;
 

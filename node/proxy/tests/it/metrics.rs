@@ -1,4 +1,4 @@
-//! What is counted, as a scrape shows it.
+//! Metrics as a Prometheus scrape reports them.
 
 use std::time::Duration;
 
@@ -91,7 +91,7 @@ async fn a_scrape_reports_the_traffic_and_every_metric_has_help_text() {
     send(&mut bad, "GET / HTTP/1.1\r\n\r\n").await;
     assert_eq!(status(&read_head(&mut bad).await.unwrap()), 400);
 
-    // A socket file that is not there, looked for again for a second.
+    // A missing Unix socket: the connect is retried for one second.
     let (mut file, file_listen) = app(Tcp, &[]);
     file.app = "counted-file".into();
     let gone = "unix:/nonexistent/app.sock";
@@ -99,7 +99,7 @@ async fn a_scrape_reports_the_traffic_and_every_metric_has_help_text() {
     serve(&proxy, &file).await;
     assert_reset_at(file_listen).await;
 
-    // One of the two addresses of a name stops answering.
+    // One of the two addresses of a host name stops responding.
     let (v4, v6) = dual_stack_listeners(1).await;
     let v4 = Origin::on(v4, greeter("four"));
     let (dual, dual_listen, _names) = start_dual_stack_proxy(Tcp, v4.address, |app| {
@@ -112,7 +112,7 @@ async fn a_scrape_reports_the_traffic_and_every_metric_has_help_text() {
     .await;
     let dual_status = || dual.status()[0].targets[0].clone();
     let all_pass = || dual_status().endpoints.iter().all(|endpoint| endpoint.available == Some(true));
-    eventually("both pass", all_pass).await;
+    eventually("both endpoints pass their health checks", all_pass).await;
     let dual_target = dual_status().target;
     let _queued = black_hole(&v6, 1).await;
     assert_eq!(read_to_end(&mut connect(dual_listen).await).await.unwrap(), b"four");
@@ -143,7 +143,7 @@ async fn a_scrape_reports_the_traffic_and_every_metric_has_help_text() {
         "flotilla_http_rule_failures_total{app=\"counted-routes\"} 3".to_owned(),
         "flotilla_http_mirrored_total{app=\"counted-routes\",result=\"ok\"} 3".to_owned(),
         "flotilla_http_compressed_total{app=\"counted-gzip\"} 2".to_owned(),
-        // Before that, and of those alone.
+        // The size before compression, of the compressed responses only.
         format!("flotilla_http_compressed_bytes_total{{app=\"counted-gzip\"}} {}", 2 * page.len()),
     ] {
         eventually(&want, || exporter.render().lines().any(|line| line == want)).await;

@@ -1,4 +1,4 @@
-//! A name server whose answers a test changes. Unit tests include this file as well.
+//! A DNS server whose records a test can change. Unit tests include this file as well.
 
 use std::{
     collections::HashMap,
@@ -19,7 +19,7 @@ const AAAA: u8 = 28;
 const CNAME: u8 = 5;
 const SRV: u8 = 33;
 
-/// A name server for the tests: answers A and AAAA from a table that can be changed.
+/// A DNS server for tests, which responds to A, AAAA and SRV queries from a mutable table.
 pub(crate) struct NameServer {
     pub(crate) address: SocketAddr,
     table: Arc<Mutex<HashMap<String, Reply>>>,
@@ -30,27 +30,27 @@ pub(crate) struct NameServer {
 #[derive(Clone)]
 enum Reply {
     Addresses(Vec<IpAddr>),
-    /// SRV records: priority, weight and port of each, and its host.
+    /// SRV records: the priority, weight and port of each, and its host.
     Service(Vec<([u16; 3], String)>),
-    /// A CNAME record to this name with a TTL of so many seconds, and the addresses of that name with a longer one.
+    /// A CNAME record with this target and TTL in seconds, and the target's addresses with a longer TTL.
     Alias(String, u8, Vec<IpAddr>),
-    /// Too many addresses for a datagram: they are only sent over TCP.
+    /// Addresses that are only sent over TCP; the UDP response is truncated.
     Long(Vec<IpAddr>),
-    /// Addresses of a name whose AAAA questions are not answered.
+    /// Addresses of a name whose AAAA queries get no response.
     SilentV6(Vec<IpAddr>),
-    /// Addresses of a name whose AAAA questions fail.
+    /// Addresses of a name whose AAAA queries fail with SERVFAIL.
     FailingV6(Vec<IpAddr>),
-    /// No question is answered.
+    /// No query gets a response.
     Silence,
-    /// An empty answer from a server that does not know the name and offers no recursion.
+    /// An empty response from a server that is not authoritative for the name and offers no recursion.
     Lame,
-    /// An answer with this response code (RFC 1035 §4.1.1).
+    /// A response with this RCODE (RFC 1035 §4.1.1).
     Code(u8),
 }
 
 impl NameServer {
     pub(crate) async fn start() -> Self {
-        // UDP and TCP use the same port, which somebody else may have.
+        // UDP and TCP need the same port, which may already be in use for TCP.
         let (socket, listener) = loop {
             let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
             if let Ok(listener) = TcpListener::bind(socket.local_addr().unwrap()).await {
@@ -95,22 +95,22 @@ impl NameServer {
         self.table.lock().unwrap().insert(name.to_owned(), reply);
     }
 
-    /// Makes `name` an alias (CNAME) of `to` for so many seconds. `to` has these addresses.
+    /// Makes `name` a CNAME for `to` with a TTL of `seconds`. `to` resolves to `addresses`.
     pub(crate) fn set_alias(&self, name: &str, to: &str, seconds: u8, addresses: &str) {
         self.put(name, Reply::Alias(to.to_owned(), seconds, ips(addresses)));
     }
 
-    /// Gives `name` so many addresses that they are only sent over TCP.
+    /// Gives `name` addresses that are only sent over TCP; the UDP response is truncated.
     pub(crate) fn set_long(&self, name: &str, addresses: &str) {
         self.put(name, Reply::Long(ips(addresses)));
     }
 
-    /// Gives `name` these addresses, but does not answer questions for IPv6 addresses.
+    /// Gives `name` these addresses, but does not respond to AAAA queries.
     pub(crate) fn set_silent_v6(&self, name: &str, addresses: &str) {
         self.put(name, Reply::SilentV6(ips(addresses)));
     }
 
-    /// Gives `name` these addresses, but fails when IPv6 addresses are asked for.
+    /// Gives `name` these addresses, but responds to AAAA queries with SERVFAIL.
     pub(crate) fn set_failing_v6(&self, name: &str, addresses: &str) {
         self.put(name, Reply::FailingV6(ips(addresses)));
     }
@@ -147,8 +147,8 @@ impl NameServer {
         self.questions.load(Ordering::Relaxed)
     }
 
-    /// The answer to a question (RFC 1035 §4): header, the question as it came, and one record of TTL 1 per address of
-    /// the asked type.
+    /// Builds the response to a query (RFC 1035 §4): the header, the question section unchanged, and one record with a
+    /// TTL of 1 per address of the queried type.
     fn reply(packet: &[u8], table: &HashMap<String, Reply>, is_stream: bool) -> Option<Vec<u8>> {
         let (mut at, mut labels) = (12, Vec::new());
         while packet[at] != 0 {

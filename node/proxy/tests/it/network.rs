@@ -56,12 +56,12 @@ pub(crate) async fn on_each_network(test: impl AsyncFn(Network)) {
     tokio::join!(Box::pin(test(Network::Loopback)), Box::pin(test(WAN)));
 }
 
-/// An address that leads to a server over a [`Network`], until this is dropped.
+/// An address that reaches a server over a [`Network`] until this value is dropped.
 pub(crate) struct Link {
     pub(crate) address: SocketAddr,
     pub(crate) to_server: Arc<InFlight>,
     pub(crate) to_client: Arc<InFlight>,
-    /// The relay has a thread of its own, so that a busy test does not stall it.
+    /// The relay runs on its own thread, so that a busy test does not stall it.
     runtime: Option<Runtime>,
 }
 
@@ -127,7 +127,7 @@ impl Network {
                 let (mut client, _) = listener.accept().await.unwrap();
                 let [to_server, to_client] = in_flight.clone();
                 connections.spawn(async move {
-                    // What the link has not taken yet stays in the sender's socket, where a reset discards it.
+                    // Data that the link has not read yet stays in the sender's socket, where a reset discards it.
                     let socket = TcpSocket::new_v4().unwrap();
                     socket.set_recv_buffer_size(u32::try_from(4 * SEGMENT_BYTES).unwrap()).unwrap();
                     let Ok(mut server) = socket.connect(server).await else { return };
@@ -180,7 +180,7 @@ impl Shape {
     }
 }
 
-/// Relays one direction of a connection. Its end or reset arrives after its data.
+/// Relays one direction of a connection. An EOF or reset is delivered after the data that preceded it.
 async fn relay_stream(
     shape: Shape,
     mut from: ReadHalf<'_>,

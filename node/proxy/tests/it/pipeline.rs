@@ -127,7 +127,7 @@ async fn check(listen: SocketAddr, cases: &[(&str, &str)]) {
 }
 
 const PATH_CASES: &[(&str, &str)] = &[
-    // The normalised path takes the route.
+    // The normalised path selects the route.
     ("/%61dmin/x", "403"),
     ("//admin", "403"),
     ("/x/%2e%2E/./admin", "403"),
@@ -138,7 +138,7 @@ const PATH_CASES: &[(&str, &str)] = &[
     ("/x/../q%2Fb", "403"),
     ("/th%C3%A9", "403"),
     ("/caf%c3%a9", "403"),
-    // `%7E` in a pattern is a tilde in any spelling. Other escapes of unreserved characters match only themselves.
+    // `%7E` in a pattern matches a tilde in any encoding. Other escapes of unreserved characters match only themselves.
     ("/%7Ebob", "403"),
     ("/~bob", "403"),
     ("/x/..//%7ebob", "403"),
@@ -150,7 +150,7 @@ const PATH_CASES: &[(&str, &str)] = &[
     ("/~other", "/~other"),
     ("/x%2ey", "403"),
     ("/x.y", "/x.y"),
-    // Some target would read these as another route.
+    // Some targets would interpret these as the path of another route.
     ("/m%5B1%5D", "400"),
     ("/t-admin%2Fusers", "400"),
     ("/%40me/x", "400"),
@@ -163,7 +163,7 @@ const PATH_CASES: &[(&str, &str)] = &[
     ("/%2Fadmin", "400"),
     ("/index.php;.png", "400"),
     ("/rule;x", "400"),
-    // The target gets the client's bytes.
+    // The target receives the path exactly as the client sent it.
     ("/bucket//a/../%7ekey%2b%20?x=/../%61", "/bucket//a/../%7ekey%2b%20?x=/../%61"),
     ("/projects/group%2Fname/files/a%2f..%2fb", "/projects/group%2Fname/files/a%2f..%2fb"),
     ("/@scope%2fname", "/@scope%2fname"),
@@ -173,12 +173,12 @@ const PATH_CASES: &[(&str, &str)] = &[
     ("/p/group%2fname/x", "/one/p/group%2fname/x"),
     ("/@corp%2fname", "/npm/@corp%2fname"),
     ("/img%7ea", "/files/%7ea"),
-    // The client's bytes are not safe, but the normalised path is.
+    // The raw path is not safe to forward, but the normalised path is.
     ("/admin/../public?q", "/public?q"),
     ("//host/admin", "/host/admin"),
     ("/v1/../v1/x", "/app/x"),
     ("/s//host/admin", "/host/admin"),
-    // These would leave the prefix.
+    // These would escape the prefix.
     ("/v1/..%2Fv1/x", "400"),
     ("/v1/..;/secret", "400"),
     ("/img../secret", "400"),
@@ -225,11 +225,11 @@ async fn a_path_with_trailing_parameters_gets_the_response_headers_of_the_bare_p
             ("/%61.css;jsessionid=1", "/%61.css;jsessionid=1", true),
             ("/account/../a.css;jsessionid=1", "/a.css;jsessionid=1", true),
             ("/account;jsessionid=1", "/account;jsessionid=1", false),
-            // Some target would send a private page, and a cache would keep it.
+            // Some targets would respond with a private page, which a cache would then store.
             ("/account;x.css", "400", false),
             ("/a.css;%2F..%2Faccount", "400", false),
             ("/account%2F..%2Fa.css;x", "400", false),
-            // One reading would lose a header, or the routes differ in more than response headers.
+            // One interpretation of the path would lose a header, or the routes differ in more than response headers.
             ("/a.png;jsessionid=1", "400", false),
             ("/a.js;jsessionid=1", "400", false),
             ("/a.svg;jsessionid=1", "400", false),
@@ -334,7 +334,7 @@ async fn filters_see_local_responses() {
     })
     .await;
     for version in BOTH_VERSIONS {
-        // The filters behind one that rejects a request see neither the request nor the response.
+        // Filters after the one that rejects a request see neither the request nor the response.
         for (path, status, filters, body) in [
             ("/text", 200, 2, "new text"),
             ("/admin", 403, 1, "ann"),
@@ -385,8 +385,8 @@ async fn layers_see_the_normalized_path_and_their_headers_cannot_be_forged() {
     );
 }
 
-/// Sets `x-user` by forward auth and `x-tier` by a route, and removes `x-role` and `x-internal`. The service's copy of
-/// the URI is in `x-uri`.
+/// Serves an app that sets `x-user` by forward auth and `x-tier` by a route, and removes `x-role` and `x-internal`. The
+/// URI that the auth service received is in `x-uri`.
 async fn serve_with_forward_auth(origin: &Origin) -> (Proxy, SocketAddr, Origin) {
     let service = Origin::new(|mut stream| {
         Box::pin(async move {

@@ -1,4 +1,4 @@
-//! Doors, which lead into one generation of an app, and the audit of what is really served.
+//! Probe listeners, which route to one specific generation of an app, and the drift check of what workers actually serve.
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ async fn a_probe_listener_uses_the_routes_of_a_generation_that_does_not_serve_ye
     let mut client = connect(listen).await;
     assert_eq!(get(&mut client, "/api/x").await, (200, "one".to_owned()));
 
-    // A door stays open when its generation begins to serve, and when it no longer serves.
+    // A probe listener stays open when its generation starts serving, and when it stops serving.
     let old = proxy.open_probe_listener("web", 1, Some(listen.port()), None).unwrap();
     proxy.serve("web", 2).unwrap();
     assert_eq!(get(&mut client, "/").await.1, "two");
@@ -53,7 +53,7 @@ async fn a_probe_listener_uses_the_routes_of_a_generation_that_does_not_serve_ye
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    assert!(TcpStream::connect(address).await.is_err(), "a door is closed with its handle");
+    assert!(TcpStream::connect(address).await.is_err(), "dropping the handle closes the probe listener");
 }
 
 #[tokio::test]
@@ -82,7 +82,7 @@ async fn probe_traffic_is_not_counted_in_generation_stats_or_app_load() {
             (proxy.generation_stats("web", 1).unwrap().requests, started)
         };
         eventually("the client is counted", || counted().0 >= 1 && counted().1 >= 1).await;
-        eventually("all have gone", || proxy.status()[0].pins == 0 && proxy.connections() == 0).await;
+        eventually("all connections close", || proxy.status()[0].pins == 0 && proxy.connections() == 0).await;
         assert_eq!(counted(), (1, 1), "{protocol:?}");
     }
 }
@@ -91,7 +91,7 @@ async fn probe_traffic_is_not_counted_in_generation_stats_or_app_load() {
 async fn workers_keep_nothing_for_an_app_before_its_first_client() {
     let origin = Origin::greeter("one").await;
     let (proxy, listen) = serve_targets(Protocol::Tcp, &[origin.address]).await;
-    // Every worker answers the audit, after it has begun to listen.
+    // Every worker responds to the drift check, and only after it has started listening.
     assert!(proxy.audit().await.is_empty());
     assert!(proxy.loads().is_empty());
     let _client = connect(listen).await;
@@ -105,7 +105,7 @@ async fn a_probe_listener_requires_an_existing_generation_and_port() {
     for (generation, port, protocol) in
         [(2, None, None), (1, Some(1), None), (1, Some(listen.port()), Some(Protocol::Http))]
     {
-        let error = proxy.open_probe_listener("web", generation, port, protocol).err().expect("no door");
+        let error = proxy.open_probe_listener("web", generation, port, protocol).err().expect("must fail");
         match generation {
             2 => assert!(matches!(error, ProbeListenerError::UnknownGeneration(_)), "{error}"),
             _ => assert!(matches!(error, ProbeListenerError::NoSuchPort { .. }), "{error}"),
@@ -133,7 +133,7 @@ async fn a_misrouted_port_changes_the_digest_and_is_repaired() {
 
     assert!(proxy.inject_wrong_generation(listen.ip(), listen.port(), "web", 1));
     assert_eq!(get(&mut connect(listen).await, "/").await.1, "one", "the tampering works");
-    assert_ne!(digest(2), expected, "what serves is what is reported");
+    assert_ne!(digest(2), expected, "the digest reflects what is actually served");
     let drift = proxy.audit().await;
     assert_eq!(drift.len(), 1, "{drift:?}");
     assert_eq!((drift[0].generation, &drift[0].kind), (2, &DriftKind::LedElsewhere { to: Some(1) }));
@@ -158,7 +158,7 @@ async fn the_drift_check_restarts_a_worker_listener_that_stopped_accepting() {
     assert_eq!(drift.len(), 1, "{drift:?}");
     assert_eq!(drift[0].kind, DriftKind::NotAccepting { worker: 1 });
     assert_eq!(proxy.audit().await, []);
-    // The kernel spreads them over both sockets.
+    // The kernel distributes these connections over both workers' sockets.
     for _ in 0..32 {
         assert_eq!(read_to_end(&mut connect(listen).await).await.unwrap(), b"one");
     }
@@ -181,13 +181,13 @@ async fn equal_configurations_have_equal_digests_and_changed_ones_differ() {
         })
         .collect();
     let error = proxy.compile(huge).err().expect("too large").to_string();
-    assert!(error.contains("bytes long"), "{error}");
+    assert!(error.contains("configuration is too large"), "{error}");
 }
 
 #[tokio::test]
 async fn a_stalled_worker_is_detected() {
     let proxy = proxy();
     proxy.stall_worker(0, Duration::from_secs(3));
-    eventually("it has stood still for two seconds", || proxy.stalled_for() >= Duration::from_secs(2)).await;
-    eventually("it goes on", || proxy.stalled_for() <= Duration::from_secs(1)).await;
+    eventually("the worker stalls for two seconds", || proxy.stalled_for() >= Duration::from_secs(2)).await;
+    eventually("the worker resumes", || proxy.stalled_for() <= Duration::from_secs(1)).await;
 }

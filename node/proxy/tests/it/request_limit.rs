@@ -6,7 +6,7 @@ use flotilla_proxy::{Proxy, config::Protocol};
 
 use crate::{frames::*, h3, support::*, tls_support::TestCa};
 
-/// The last stream of a GOAWAY that only announces the end.
+/// The last stream ID of the initial GOAWAY in a graceful shutdown.
 const MAX_STREAM_ID: u32 = u32::MAX >> 1;
 
 /// Serves an app with a limit of three requests, to clients that may open two streams at once.
@@ -22,7 +22,8 @@ async fn serve_with_limit(origin: &Origin, ca: Option<&TestCa>) -> (Proxy, Socke
     (proxy, listen)
 }
 
-/// Sends a request and reads its response. Returns the last stream of a GOAWAY, and the payload of a PING, before that.
+/// Sends a request and reads its response. Returns the last stream ID of any GOAWAY, and the payload of any PING,
+/// received before the response ended.
 async fn request(client: &mut RawH2Conn, stream: u32) -> (Option<u32>, Option<Vec<u8>>) {
     client.send(&frame(HEADERS, END_HEADERS | END_STREAM, stream, &get_header_block("/", &[]))).await;
     let (mut last, mut ping) = (None, None);
@@ -59,7 +60,7 @@ async fn an_http2_connection_drains_at_its_limit_whether_the_client_cooperates_o
         assert_eq!(client.outcome(false).await, Outcome::Connection(0));
         while client.read_frame().await.is_some() {}
     }
-    eventually("both are closed", || proxy.connections() == 0).await;
+    eventually("both connections are closed", || proxy.connections() == 0).await;
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! What becomes of requests when endpoints fail: outliers, circuits, and retries.
+//! Handling of failing endpoints: outlier detection, circuit breakers, retries and hedging.
 
 use std::{
     sync::{
@@ -19,8 +19,8 @@ use tokio::net::TcpStream;
 
 use crate::support::*;
 
-/// An origin that answers requests with the current `status`, and the number of requests that it got. 0 resets the
-/// connection, 1 never answers.
+/// Returns an origin that responds with the current `status`, and its request counter. Status 0 resets the connection,
+/// and status 1 never responds.
 async fn origin(status: &Arc<AtomicUsize>, name: &'static str) -> (Origin, Arc<AtomicUsize>) {
     let (status, requests) = (Arc::clone(status), Arc::<AtomicUsize>::default());
     let count = Arc::clone(&requests);
@@ -32,9 +32,9 @@ async fn origin(status: &Arc<AtomicUsize>, name: &'static str) -> (Origin, Arc<A
                 receive(&mut stream, length).await;
                 count.fetch_add(1, SeqCst);
                 match status.load(SeqCst) {
-                    // Breaks off.
+                    // Reset the connection.
                     0 => return reset(stream),
-                    // Never answers.
+                    // Never respond.
                     1 => return hold(stream).await,
                     status => {
                         let length = name.len();
@@ -50,12 +50,12 @@ async fn origin(status: &Arc<AtomicUsize>, name: &'static str) -> (Origin, Arc<A
 }
 
 async fn serve_and_connect(origins: &[&Origin], change: impl FnOnce(&mut AppConfig)) -> (Proxy, TcpStream) {
-    // Workers count for themselves, so there is only one.
+    // Each worker keeps its own counters, so use only one.
     let proxy = proxy_with(|config| config.workers = 1);
     let addresses: Vec<_> = origins.iter().map(|origin| origin.address).collect();
     let (mut config, listen) = app(Http, &addresses);
     config.pools.get_mut("default").unwrap().balance.strategy = "round_robin".to_owned();
-    // Ejection would hide what retries and circuits do.
+    // Ejection would mask the effect of retries and circuit breakers.
     config.pools.get_mut("default").unwrap().outlier.consecutive_failures = 0;
     change(&mut config);
     serve(&proxy, &config).await;
@@ -86,7 +86,7 @@ async fn an_endpoint_is_ejected_after_consecutive_failures_and_later_restored() 
             OutlierConfig { consecutive_failures: 3, ejection: Duration::from_millis(500), max_ejected: 50 };
     })
     .await;
-    // Both endpoints have passed their first check when both have been asked.
+    // Once both endpoints have received requests, both have passed their first health check.
     let mut before = 0;
     while requests.load(SeqCst) < 3 {
         request_status(&mut client, "GET").await;
@@ -99,13 +99,13 @@ async fn an_endpoint_is_ejected_after_consecutive_failures_and_later_restored() 
         successes = if request_status(&mut client, "GET").await == 200 { successes + 1 } else { 0 };
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    assert!(requests.load(SeqCst) < 10, "{} were sent there", requests.load(SeqCst));
+    assert!(requests.load(SeqCst) < 10, "the failing endpoint received {} requests", requests.load(SeqCst));
     bad.store(200, SeqCst);
     let before = requests.load(SeqCst);
     let deadline = tokio::time::Instant::now() + TIMEOUT;
     while requests.load(SeqCst) == before {
         assert_eq!(request_status(&mut client, "GET").await, 200);
-        assert!(tokio::time::Instant::now() < deadline, "it never came back");
+        assert!(tokio::time::Instant::now() < deadline, "the endpoint was never restored");
     }
 }
 
@@ -125,13 +125,13 @@ async fn a_circuit_opens_on_errors_and_closes_after_successful_trial_requests() 
     let deadline = tokio::time::Instant::now() + TIMEOUT;
     let until = async |client: &mut TcpStream, expected: u16| {
         while request_status(client, "GET").await != expected {
-            assert!(tokio::time::Instant::now() < deadline, "never {expected}");
+            assert!(tokio::time::Instant::now() < deadline, "timed out waiting for status {expected}");
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
     until(&mut client, 503).await;
     let sent = requests.load(SeqCst);
-    assert_eq!(request_status(&mut client, "GET").await, 503, "and nothing is sent");
+    assert_eq!(request_status(&mut client, "GET").await, 503, "an open circuit forwards nothing");
     assert_eq!(requests.load(SeqCst), sent);
     // The trial requests fail as well, and the circuit opens again.
     until(&mut client, 500).await;
@@ -154,8 +154,8 @@ async fn a_retryable_status_is_retried_on_another_endpoint() {
     for _ in 0..20 {
         assert_eq!(request_status(&mut client, "GET").await, 200);
     }
-    assert!(requests.load(SeqCst) >= 5, "it was asked first about every second time");
-    // A request that is not safe to repeat is answered with what the endpoint said.
+    assert!(requests.load(SeqCst) >= 5, "the failing endpoint gets about half of the first attempts");
+    // A non-idempotent request is not retried: the client gets the endpoint's response.
     let statuses: Vec<u16> =
         vec![request_status(&mut client, "POST").await, request_status(&mut client, "POST").await];
     assert!(statuses.contains(&503), "{statuses:?}");
@@ -193,7 +193,7 @@ async fn the_retry_budget_limits_retries_during_an_overload() {
     for _ in 0..100 {
         assert_eq!(request_status(&mut client, "GET").await, 503);
     }
-    // Retries are a tenth of the requests, and ten more that are always free.
+    // The budget allows retries for 10% of the requests, plus a fixed allowance of ten.
     assert!((101..=120).contains(&requests.load(SeqCst)), "{}", requests.load(SeqCst));
 }
 
@@ -210,7 +210,7 @@ async fn a_request_whose_body_was_consumed_is_not_retried() {
     assert_eq!(requests.load(SeqCst), 1);
 }
 
-/// A connection that was idle may end just when it is used again. What the endpoint has done by then nobody knows.
+/// An idle connection may be closed just as it is reused. The endpoint may or may not have processed the request.
 #[tokio::test]
 async fn a_request_sent_on_a_reused_connection_is_retried_only_if_that_is_safe() {
     let status = Arc::new(AtomicUsize::new(200));
@@ -222,7 +222,11 @@ async fn a_request_sent_on_a_reused_connection_is_retried_only_if_that_is_safe()
         ("PUT", "body", (502, 1)),
         ("GET", "", (502, 2)),
     ] {
-        assert_eq!(request_status(&mut client, "GET").await, 200, "over a connection that stays");
+        assert_eq!(
+            request_status(&mut client, "GET").await,
+            200,
+            "this request leaves a connection in the pool"
+        );
         let before = requests.load(SeqCst);
         status.store(0, SeqCst);
         let length = body.len();
@@ -237,7 +241,8 @@ async fn a_request_sent_on_a_reused_connection_is_retried_only_if_that_is_safe()
     }
 }
 
-/// An origin in HTTP/2 that refuses the first `refused` requests, and how many of them are still to come.
+/// Returns an HTTP/2 origin that resets the first `refused` streams with REFUSED_STREAM, and the number of resets
+/// remaining.
 async fn refusing_origin(refused: usize) -> (Origin, Arc<AtomicUsize>) {
     let left = Arc::new(AtomicUsize::new(refused));
     let state = Arc::clone(&left);
@@ -264,7 +269,7 @@ async fn a_refused_stream_is_retried_regardless_of_the_method() {
     for (on, refused, expected) in [
         (RetryOn::RefusedStream, 2, [200, 200]),
         (RetryOn::RefusedStream, 9, [503, 503]),
-        // Retries are not configured for this, but one more attempt on another connection is always fine.
+        // Retries are not configured for this case, but one transparent retry on another connection is always safe.
         (RetryOn::Connect, 9, [503, 503]),
     ] {
         let (origin, left) = refusing_origin(refused).await;
@@ -293,15 +298,15 @@ async fn a_slow_request_is_hedged_and_the_first_response_wins() {
     for _ in 0..10 {
         assert_eq!(request_status(&mut client, "GET").await, 200);
     }
-    assert!(requests.load(SeqCst) >= 4, "it was asked first about every second time");
-    // A request that is not to be repeated waits for the endpoint that it was sent to.
+    assert!(requests.load(SeqCst) >= 4, "the silent endpoint gets about half of the first attempts");
+    // A non-idempotent request is not hedged, and waits for its original endpoint.
     let statuses = [request_status(&mut client, "POST").await, request_status(&mut client, "POST").await];
     assert!(statuses.contains(&504), "{statuses:?}");
-    // Where no endpoint answers, only so many are asked.
+    // If no endpoint responds, the number of hedges is still limited.
     good.store(1, SeqCst);
     let before = requests.load(SeqCst);
     assert_eq!(request_status(&mut client, "GET").await, 504);
-    assert_eq!(requests.load(SeqCst) - before, 1, "each of the two once");
+    assert_eq!(requests.load(SeqCst) - before, 1, "each endpoint gets the request once");
 }
 
 #[tokio::test]
@@ -323,7 +328,7 @@ async fn the_retry_budget_also_limits_hedges() {
         assert_eq!(request_status(&mut client, "GET").await, 504);
     }
     let hedges = requests.load(SeqCst) + other_requests.load(SeqCst) - 15;
-    // Ten hedged requests are free in ten seconds.
+    // The budget has a fixed allowance of ten hedges per ten seconds.
     let allowance = 10 * (1 + started.elapsed().as_secs() / 10);
     assert!((1..=allowance).contains(&(hedges as u64)), "{hedges} of {allowance}");
 }

@@ -1,7 +1,7 @@
-//! The proxy resolves names as every other program of the machine does: a table of files and names, each compared with
-//! what getent says.
+//! The proxy resolves host names like the C library. For several versions of `/etc/hosts` and `/etc/resolv.conf`, its
+//! results are compared with those of getent.
 //!
-//! The test runs in a network, a process table and an `/etc` of its own, with dnsmasq for a name server.
+//! The test runs in its own network, PID and mount namespaces, with a private `/etc` and dnsmasq as the DNS server.
 
 use std::{
     collections::BTreeSet,
@@ -19,7 +19,7 @@ use flotilla_proxy::{
 
 use crate::{peers::program, support::*};
 
-/// Environment variable of the process that runs inside.
+/// Environment variable that is set for the child process inside the namespaces.
 const IN_NAMESPACE: &str = "FLOTILLA_TEST_INSIDE";
 
 const NAMES: &[&str] = &[
@@ -47,7 +47,7 @@ const NAMES: &[&str] = &[
     "none.lan.test",
 ];
 
-/// Contents of `/etc/hosts` and `/etc/resolv.conf`, one after the other; `-` = there is no such file.
+/// Pairs of contents for `/etc/hosts` and `/etc/resolv.conf`; `-` means that the file does not exist.
 const FILES: &[(&str, &str)] = &[
     (
         "127.0.0.1 localhost\n::1 localhost six\n127.0.0.2 db Db.Upper\talias # db.test\n  127.0.0.3 DB\n\
@@ -56,7 +56,7 @@ const FILES: &[(&str, &str)] = &[
     ),
     ("127.0.0.1 localhost\n127.0.0.5 db\n", "nameserver 127.0.0.1\nsearch lan.test\n"),
     (
-        // The first is not there, and the second refuses.
+        // The first DNS server is unreachable, and the second refuses queries.
         "127.0.0.1 localhost\n",
         "nameserver 127.0.0.9\nnameserver 127.0.0.8\nnameserver 127.0.0.1\nsearch other.test lan.test\n\
          options ndots:2 timeout:1 attempts:1\n",
@@ -69,11 +69,11 @@ async fn host_names_resolve_as_they_do_with_getent() {
         return run_in_namespace().await;
     }
     let programs = ["unshare", "dnsmasq", "getent", "mount", "ip"].map(program);
-    // Mounts are made by root alone.
+    // Only root can mount.
     if programs.contains(&None) || !crate::peers::is_root() {
         return;
     }
-    let test = "machine_names::host_names_resolve_as_they_do_with_getent";
+    let test = "resolv_conf::host_names_resolve_as_they_do_with_getent";
     let run = Command::new("unshare")
         .args(["--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"])
         .arg(env::current_exe().unwrap())
@@ -92,7 +92,7 @@ fn run(line: &str) {
     assert!(Command::new(words[0]).args(&words[1..]).status().unwrap().success(), "{line}");
 }
 
-/// Puts a file in the place of another one, as DHCP clients do; the resolver's is a link to where it is.
+/// Replaces a file in `/etc` by renaming, as DHCP clients do. `resolv.conf` becomes a symbolic link.
 fn replace_etc_file(name: &str, text: &str) {
     let (path, new) = (format!("/etc/{name}"), format!("/etc/{name}.{}", text.len()));
     if text == "-" {
@@ -143,7 +143,7 @@ fn resolved_addresses(proxy: &Proxy) -> Vec<BTreeSet<IpAddr>> {
 }
 
 async fn run_in_namespace() {
-    assert!(std::process::id() < 10, "not in a process table of its own");
+    assert!(std::process::id() < 10, "not running in a separate PID namespace");
     run("ip link set lo up");
     let etc = tempfile::tempdir().unwrap();
     for name in ["passwd", "group", "nsswitch.conf", "host.conf", "ld.so.cache"] {
@@ -179,7 +179,7 @@ async fn run_in_namespace() {
     for (hosts, servers) in FILES {
         replace_etc_file("hosts", hosts);
         replace_etc_file("resolv.conf", servers);
-        // Something must be known, or nothing is compared.
+        // Some names must resolve, or the comparison would be meaningless.
         let want: Vec<BTreeSet<IpAddr>> = NAMES.iter().map(|name| getent(name)).collect();
         assert!(want.iter().filter(|ips| !ips.is_empty()).count() >= 4, "{want:?}");
         let deadline = tokio::time::Instant::now() + TIMEOUT;

@@ -1,4 +1,4 @@
-//! Whoever asks gets an answer to what they have asked, or none: thousands of requests while everything breaks.
+//! A client gets the response to its own request or none at all: thousands of requests with injected faults.
 
 use std::{
     collections::HashSet,
@@ -28,7 +28,7 @@ use tokio::{
 
 use crate::support::*;
 
-/// The requests that origins have got.
+/// The requests that the origins have received.
 #[derive(Default)]
 struct OriginRequests {
     nonces: Mutex<HashSet<String>>,
@@ -42,7 +42,7 @@ impl OriginRequests {
     }
 }
 
-/// An origin that says the nonce of each request in head and body of its answer, where it answers.
+/// An origin that injects faults, and otherwise returns each request's nonce in the response headers and body.
 async fn origin(seed: u64, protocol: UpstreamProtocol, received: &Arc<OriginRequests>) -> Origin {
     let (connections, received) = (AtomicUsize::new(0), Arc::clone(received));
     Origin::new(move |stream| {
@@ -72,7 +72,7 @@ async fn serve_faulty_http2(stream: TcpStream, mut random: Random, received: Arc
     while let Some(Ok((request, respond))) = connection.accept().await {
         let nonce = request.headers()["x-nonce"].to_str().unwrap().to_owned();
         received.record(&nonce);
-        // The connection ends, and everything that is under way on it breaks off.
+        // Closes the connection, which aborts all of its open streams.
         if random.below(150) == 0 {
             return;
         }
@@ -95,7 +95,7 @@ async fn serve_faulty_stream(
     if fault == 0 {
         return respond.send_reset(h2::Reason::INTERNAL_ERROR);
     }
-    // Fault 1 answers before the body of the request was read.
+    // Fault 1 responds before the request body is read.
     let mut read = Vec::new();
     while fault != 1
         && let Some(data) = sent.data().await
@@ -123,7 +123,7 @@ async fn serve_faulty_stream(
     }
 }
 
-/// A delay that is longer than the proxy waits before it asks another endpoint.
+/// A delay that is longer than the proxy waits before it sends a hedged request.
 const SLOW: Duration = Duration::from_millis(20);
 
 async fn serve_faulty_http1(mut stream: TcpStream, mut random: Random, received: Arc<OriginRequests>) {
@@ -138,7 +138,7 @@ async fn serve_faulty_http1(mut stream: TcpStream, mut random: Random, received:
         if fault == 0 {
             return reset(stream);
         }
-        // The answer comes early, before the body of the request was read.
+        // Responds before the request body is read.
         if fault == 1 {
             let _ignored = stream.write_all(whole.as_bytes()).await;
         }
@@ -149,7 +149,7 @@ async fn serve_faulty_http1(mut stream: TcpStream, mut random: Random, received:
         assert_body_matches(&nonce, &sent);
         let written = match fault {
             1 => Ok(()),
-            // The connection ends in the middle of the answer.
+            // Closes the connection in the middle of the response.
             2 | 3 => {
                 let some = usize::try_from(random.below(whole.len() as u64)).unwrap();
                 let _ignored = stream.write_all(&whole.as_bytes()[..some]).await;
@@ -171,12 +171,12 @@ async fn serve_faulty_http1(mut stream: TcpStream, mut random: Random, received:
                 }
                 stream.write_all((chunked + "0\r\n\r\n").as_bytes()).await
             }
-            // The connection ends after the answer, without having said so.
+            // Closes the connection after the response, without `Connection: close`.
             6 => {
                 let _ignored = stream.write_all(whole.as_bytes()).await;
                 return;
             }
-            // A second answer, which nobody asked for, comes behind the first: no request may get it.
+            // An unsolicited second response follows the first. No request may receive it.
             7 => {
                 stream
                     .write_all(
@@ -196,23 +196,23 @@ async fn serve_faulty_http1(mut stream: TcpStream, mut random: Random, received:
     }
 }
 
-/// The answers that all clients have seen.
+/// Counts of the responses that all clients have received.
 #[derive(Default)]
 struct ResponseCounts {
     complete: AtomicUsize,
-    /// Number of answers that broke off, or were the proxy's own.
+    /// Number of responses that were truncated or were proxy errors.
     failed: AtomicUsize,
 }
 
 impl ResponseCounts {
-    /// Counts one answer and checks that it belongs to the request `nonce`. `body` is `None` if it did not come whole.
+    /// Counts one response and checks that it belongs to the request `nonce`. `body` is `None` if it was truncated.
     fn record(&self, nonce: &str, status: u16, echoed_nonce: Option<&str>, body: Option<&[u8]>) {
         if status != 200 {
             assert!(status >= 500, "{nonce}: {status}");
             self.failed.fetch_add(1, SeqCst);
             return;
         }
-        assert_eq!(echoed_nonce, Some(nonce), "another's answer");
+        assert_eq!(echoed_nonce, Some(nonce), "received the response to another request");
         let Some(body) = body else {
             self.failed.fetch_add(1, SeqCst);
             return;
@@ -220,13 +220,13 @@ impl ResponseCounts {
         let body = std::str::from_utf8(body).unwrap();
         assert!(
             !body.is_empty() && body.lines().all(|line| line == nonce),
-            "{nonce}: another's body: {body:.80}"
+            "{nonce}: received the body of another response: {body:.80}"
         );
         self.complete.fetch_add(1, SeqCst);
     }
 }
 
-/// A client of HTTP/1.1 that asks several things at once and now and then leaves in the middle.
+/// An HTTP/1.1 client that pipelines requests and occasionally disconnects midway.
 async fn run_http1_client(listen: SocketAddr, client: usize, requests: usize, counts: Arc<ResponseCounts>) {
     let mut random = Random(client as u64);
     let mut number = 0;
@@ -239,7 +239,7 @@ async fn run_http1_client(listen: SocketAddr, client: usize, requests: usize, co
             number += batch.len();
             let mut text = String::new();
             for nonce in &batch {
-                // Idempotent ones may be sent twice, others may not.
+                // Idempotent requests may be retried, others may not.
                 text += &match random.below(3) {
                     0 => {
                         let body = nonce.repeat(1 + usize::try_from(random.below(2000)).unwrap());
@@ -263,7 +263,7 @@ async fn run_http1_client(listen: SocketAddr, client: usize, requests: usize, co
                         let mut body = vec![0; length];
                         timeout(TIMEOUT, stream.read_exact(&mut body))
                             .await
-                            .expect("a body in time")
+                            .expect("timed out waiting for the body")
                             .ok()
                             .map(|_| body)
                     }
@@ -284,11 +284,13 @@ async fn read_chunked(stream: &mut TcpStream) -> Option<Vec<u8>> {
     loop {
         let mut line = Vec::new();
         while !line.ends_with(b"\r\n") {
-            line.push(timeout(TIMEOUT, stream.read_u8()).await.expect("a size in time").ok()?);
+            line.push(
+                timeout(TIMEOUT, stream.read_u8()).await.expect("timed out waiting for a chunk size").ok()?,
+            );
         }
         let size = usize::from_str_radix(std::str::from_utf8(&line).unwrap().trim(), 16).unwrap();
         let mut data = vec![0; size + 2];
-        timeout(TIMEOUT, stream.read_exact(&mut data)).await.expect("a chunk in time").ok()?;
+        timeout(TIMEOUT, stream.read_exact(&mut data)).await.expect("timed out waiting for a chunk").ok()?;
         body.extend_from_slice(&data[..size]);
         if size == 0 {
             return Some(body);
@@ -296,15 +298,18 @@ async fn read_chunked(stream: &mut TcpStream) -> Option<Vec<u8>> {
     }
 }
 
-/// A client of HTTP/2 with many streams, some of which it gives up.
+/// An HTTP/2 client with many concurrent streams, some of which it cancels.
 async fn run_http2_client(listen: SocketAddr, client: usize, requests: usize, counts: Arc<ResponseCounts>) {
     let (send, connection) = h2::client::handshake(connect(listen).await).await.unwrap();
     let mut tasks = JoinSet::new();
     let mut driver = JoinSet::new();
     driver.spawn(connection);
     for number in 0..requests {
-        let send = timeout(TIMEOUT, send.clone().ready()).await.expect("room in time").unwrap();
-        // The number of resets stays below the one that the proxy takes for an attack.
+        let send = timeout(TIMEOUT, send.clone().ready())
+            .await
+            .expect("timed out waiting for send capacity")
+            .unwrap();
+        // The number of resets stays below the proxy's flood limit.
         let cancels = number % 50 == 7 && number < 2000;
         tasks.spawn(run_stream(send, format!("b{client}-{number}"), cancels, Arc::clone(&counts)));
         while tasks.len() >= 16 {
@@ -324,14 +329,14 @@ async fn run_stream(mut send: SendRequest<Bytes>, nonce: String, cancels: bool, 
     let request = if has_body { request.header("content-length", body.len()) } else { request };
     let (response, mut stream) = send.send_request(request.body(()).unwrap(), !has_body).unwrap();
     if has_body {
-        // The body is kept until there is room for it. Sending fails if the proxy does not want it any more.
+        // The body is buffered until there is send capacity. Sending fails if the proxy has already reset the stream.
         let _unwanted = stream.send_data(body, true);
     }
     if cancels {
         stream.send_reset(h2::Reason::CANCEL);
         return;
     }
-    let Ok(response) = timeout(TIMEOUT * 2, response).await.expect("an answer in time") else {
+    let Ok(response) = timeout(TIMEOUT * 2, response).await.expect("timed out waiting for a response") else {
         counts.failed.fetch_add(1, SeqCst);
         return;
     };
@@ -340,7 +345,7 @@ async fn run_stream(mut send: SendRequest<Bytes>, nonce: String, cancels: bool, 
         response.headers().get("x-nonce").map(|echoed_nonce| echoed_nonce.to_str().unwrap().to_owned());
     let mut body = response.into_body();
     let mut bytes = Some(Vec::new());
-    while let Some(data) = timeout(TIMEOUT, body.data()).await.expect("data in time") {
+    while let Some(data) = timeout(TIMEOUT, body.data()).await.expect("timed out waiting for data") {
         match (&mut bytes, data) {
             (Some(bytes), Ok(data)) => {
                 body.flow_control().release_capacity(data.len()).unwrap();
@@ -350,7 +355,7 @@ async fn run_stream(mut send: SendRequest<Bytes>, nonce: String, cancels: bool, 
                 bytes = None;
                 break;
             }
-            (None, Ok(_)) => unreachable!("it was left at the first error"),
+            (None, Ok(_)) => unreachable!("the loop exits at the first error"),
         }
     }
     counts.record(&nonce, status, echoed_nonce.as_deref(), bytes.as_deref());
@@ -394,7 +399,7 @@ async fn responses_are_never_mixed_up_with_http2_hedging() {
     check_response_isolation(UpstreamProtocol::Http2, enable_hedging, 200).await;
 }
 
-/// Runs all clients against an app that also copies every request to an origin whose answers nobody may see.
+/// Runs all clients against an app that also mirrors every request to an origin whose responses no client may get.
 async fn check_response_isolation(
     protocol: UpstreamProtocol,
     configure: fn(&mut AppConfig),
@@ -427,10 +432,12 @@ async fn check_response_isolation(
             app.generation = generation;
             app.pools.insert("default".to_owned(), targets[usize::try_from(generation % 3).unwrap()].clone());
             serve(&proxy, &app).await;
-            // Something has gone through each.
+            // Every generation serves some requests.
             let before = counts.complete.load(SeqCst);
-            eventually("requests go on", || counts.complete.load(SeqCst) > before + 20 || stop.load(SeqCst))
-                .await;
+            eventually("more requests complete", || {
+                counts.complete.load(SeqCst) > before + 20 || stop.load(SeqCst)
+            })
+            .await;
         }
         app.generation
     };
@@ -443,5 +450,5 @@ async fn check_response_isolation(
     let (whole, broken) = (counts.complete.load(SeqCst), counts.failed.load(SeqCst));
     assert!(whole > 3 * requests && broken > 10 && generations > 10, "{whole} {broken} {generations}");
     let (again, copied) = (received.duplicates.load(SeqCst), copies.nonces.lock().unwrap().len());
-    assert!(again > 3 && copied > requests, "{again} were asked again, and {copied} copied");
+    assert!(again > 3 && copied > requests, "{again} requests were sent again, and {copied} were mirrored");
 }

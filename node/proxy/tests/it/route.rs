@@ -1,4 +1,4 @@
-//! What routes do with requests, for clients that speak HTTP/1.1 and those that speak HTTP/2.
+//! Route matching and route actions, for HTTP/1.1 and HTTP/2 clients.
 
 use std::{
     io::Read,
@@ -39,7 +39,7 @@ impl<'a> TestRequest<'a> {
 #[derive(Debug)]
 pub(crate) struct TestResponse {
     pub(crate) status: u16,
-    /// Header fields, with names in lower case.
+    /// Header names are in lower case.
     pub(crate) headers: Vec<(String, String)>,
     pub(crate) body: Vec<u8>,
 }
@@ -62,7 +62,7 @@ pub(crate) enum Version {
 
 pub(crate) const BOTH_VERSIONS: [Version; 2] = [Version::Http1, Version::Http2];
 
-/// Sends one request on a connection of its own, and returns the answer.
+/// Sends one request on a new connection and returns the response.
 pub(crate) async fn send_request(version: Version, listen: SocketAddr, ask: TestRequest<'_>) -> TestResponse {
     match version {
         Version::Http1 => send_http1(listen, ask).await,
@@ -78,7 +78,7 @@ async fn send_http1(
     let headers: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
     let length = if body.is_empty() { String::new() } else { format!("content-length: {}\r\n", body.len()) };
     send(&mut stream, format!("{method} {path} HTTP/1.1\r\nhost: web.test\r\n{headers}{length}\r\n")).await;
-    // The answer may come before all of it is read.
+    // The response may arrive before the proxy has read the whole body.
     let _early = stream.write_all(body).await;
     let head = read_head(&mut stream).await.unwrap();
     let header_is = |name, value: &str| header_value(&head, name).is_some_and(|found| found == value);
@@ -138,7 +138,7 @@ async fn send_http2(
     TestResponse { status, headers, body }
 }
 
-/// An origin that answers with the head that it got, and with fields of its own.
+/// An origin that returns the request head as the response body, and sets the headers `X-Up` and `Server`.
 pub(crate) async fn echo_head() -> Origin {
     Origin::new(|mut stream| {
         Box::pin(async move {
@@ -365,7 +365,7 @@ async fn a_port_redirects_every_request_to_https_and_preserves_the_method() {
         }
         let mut old = connect(listen).await;
         send(&mut old, "GET / HTTP/1.0\r\n\r\n").await;
-        assert_eq!(status(&read_head(&mut old).await.unwrap()), 400, "it names no host");
+        assert_eq!(status(&read_head(&mut old).await.unwrap()), 400, "the request has no Host header");
     }
     assert_eq!(origin.accepted(), 0);
 }
@@ -379,10 +379,10 @@ async fn a_header_value_with_a_line_break_is_rejected_at_prepare() {
         ..route("split", "/")
     }];
     let error = proxy.prepare(app).await.unwrap_err().to_string();
-    assert!(error.contains("route `split`: the value of `x` is not one line"), "{error}");
+    assert!(error.contains("route `split`: the value of `x` must be one line"), "{error}");
 }
 
-/// An origin that keeps what it is sent, head and body, and answers `ok`.
+/// An origin that records the head and body of each request, and responds with `ok`.
 async fn recording_origin() -> (Origin, Arc<Mutex<Vec<String>>>) {
     let recorded = Arc::new(Mutex::new(Vec::new()));
     let log = Arc::clone(&recorded);
@@ -433,7 +433,7 @@ async fn a_split_distributes_requests_by_weight_and_sticky_key() {
     };
     for version in BOTH_VERSIONS {
         let same = count_canary(version, "/sticky", &|_| "one".into()).await;
-        assert!(same == 0 || same == 40, "one user sees one of them: {same}");
+        assert!(same == 0 || same == 40, "one user always reaches the same pool: {same}");
         // One of the two targets misses all of 40 fair draws only once in 2^39 runs.
         for path in ["/sticky", "/any"] {
             let some = count_canary(version, path, &|n| format!("user {n}")).await;
@@ -470,14 +470,14 @@ async fn a_mirror_receives_copies_without_affecting_the_client() {
                 TestRequest { method, body: body.as_bytes(), ..TestRequest::get(path) }.with_headers(headers);
             assert_eq!(send_request(version, listen, request).await.text(), "ok");
         }
-        eventually("both copies", || copied.lock().unwrap().len() == 2).await;
+        eventually("both mirrored requests arrive", || copied.lock().unwrap().len() == 2).await;
         let mut copies = std::mem::take(&mut *copied.lock().unwrap());
         let mut originals = std::mem::take(&mut *received.lock().unwrap());
         assert_eq!(originals.len(), 4, "{version:?}");
         originals.retain(|text| text.starts_with("GET /get ") || text.starts_with("POST /post "));
         copies.sort();
         originals.sort();
-        assert_eq!(copies, originals, "they are the same, byte for byte");
+        assert_eq!(copies, originals, "mirrored requests are identical to the originals");
     }
 }
 
@@ -492,7 +492,7 @@ async fn an_unreachable_or_unresponsive_mirror_does_not_delay_clients() {
             app.routes = vec![RouteConfig { mirror, ..route("all", "/") }];
         })
         .await;
-        // These are more requests than may be copied at a time: the rest is not copied.
+        // This exceeds the limit on concurrent mirrored requests, so the rest are not mirrored.
         let mut client = connect(listen).await;
         for _ in 0..200 {
             assert_eq!(get(&mut client, "/").await, (200, "here".into()));
@@ -590,7 +590,7 @@ async fn text_is_compressed_for_clients_that_accept_it() {
         let same =
             send_request(version, listen, TestRequest::get("/same").with_headers(&accept_encoding)).await;
         assert_eq!((same.status, same.header_values("vary")), (304, vec!["Accept-Encoding"]));
-        // An answer to HEAD says of the body what GET says, which has another length here.
+        // A response to HEAD must match the response to GET, whose length changes with compression.
         let head = send_request(
             version,
             listen,
@@ -616,7 +616,7 @@ async fn text_is_compressed_for_clients_that_accept_it() {
         send_request(Version::Http1, listen, TestRequest::get("/").with_headers(&accept_encoding)).await;
     assert!(
         response.header_values("content-encoding").is_empty() && response.header_values("vary").is_empty(),
-        "it is off by default"
+        "compression is off by default"
     );
 }
 
@@ -652,7 +652,7 @@ async fn a_compressed_event_stream_is_flushed_after_each_event() {
                 line.extend_from_slice(&receive(&mut client, 1).await);
             }
             let size = usize::from_str_radix(std::str::from_utf8(&line).unwrap().trim(), 16).unwrap();
-            assert!(size > 0, "it ended with {:?}", decompress(&compressed));
+            assert!(size > 0, "the body ended after {:?}", decompress(&compressed));
             compressed.extend_from_slice(&receive(&mut client, size + 2).await[..size]);
         }
     };

@@ -1,4 +1,4 @@
-//! Secrets as header values, and files of a configuration that are not regular files.
+//! Secrets as header values, and configured paths that are not regular files.
 
 use std::{net::SocketAddr, process::Command};
 
@@ -45,7 +45,7 @@ async fn a_header_value_tracks_its_secret_on_an_open_connection() {
     let (proxy, (config, address)) = (proxy(), app_with(&reference, &[origin.address]));
     serve(&proxy, &config).await;
     let mut client = connect(address).await;
-    // Content that is no header value leaves the last good one in place.
+    // If the content is not a valid header value, the last valid value stays in use.
     for (content, value) in
         [("Bearer a\n", "Bearer a"), ("{host}", "{host}"), ("a\r\nx-injected: 1", "{host}")]
     {

@@ -25,7 +25,7 @@ use tokio::{
 
 use crate::{support::*, tls_support::*};
 
-/// An app that has a port for these hosts. Without any it gets what no other app claims.
+/// An app that listens on `listen` for `hosts`. Without hosts it is the catch-all app of the port.
 fn app_for_hosts(
     name: &str,
     protocol: Protocol,
@@ -54,7 +54,7 @@ async fn get_host(stream: &mut TcpStream, host: &str) -> (u16, String) {
     (status(&head), body)
 }
 
-/// Sends one request on a connection of its own.
+/// Sends one request on a new connection.
 async fn get_host_once(listen: SocketAddr, host: &str) -> (u16, String) {
     get_host(&mut connect(listen).await, host).await
 }
@@ -64,17 +64,17 @@ async fn each_request_goes_to_the_app_of_its_host_and_unknown_hosts_get_a_404() 
     let (a, b, c) = (Origin::http("a").await, Origin::http("b").await, Origin::http("c").await);
     let (proxy, listen) = (proxy(), free_addr());
     serve(&proxy, &app_for_hosts("a", Http, listen, &["a.test", "*.a.test"], a.address)).await;
-    assert_eq!(get_host_once(listen, "other.test").await.0, 404, "it has named its hosts");
+    assert_eq!(get_host_once(listen, "other.test").await.0, 404, "the app serves only its listed hosts");
     let mut early = connect(listen).await;
     assert_eq!(get_host(&mut early, "a.test").await, (200, "a".into()));
-    // An app without hosts for the port has it for the hosts of its routes, if all of them have some.
+    // If a port lists no hosts, the app claims the hosts of its routes, provided that every route has some.
     let mut routed = app_for_hosts("b", Http, listen, &[], b.address);
     let pool = routed.pools.remove("default").unwrap();
     routed.pools.insert("b".into(), pool);
     routed.routes =
         vec![RouteConfig::hosts("one", ["b.test"], "b"), RouteConfig::hosts("two", ["b2.test"], "b")];
     serve(&proxy, &routed).await;
-    // A connection from before knows the new app as well.
+    // An existing connection reaches the new app too.
     for (host, app) in [("a.test", "a"), ("b.test", "b"), ("X.A.test:80", "a"), ("b2.test", "b")] {
         assert_eq!(get_host(&mut early, host).await, (200, app.into()), "{host}");
     }
@@ -84,9 +84,9 @@ async fn each_request_goes_to_the_app_of_its_host_and_unknown_hosts_get_a_404() 
     for (host, app) in [("c.test", "c"), ("a.test", "a"), ("b.test", "b")] {
         assert_eq!(get_host(&mut all, host).await, (200, app.into()), "{host}");
     }
-    // After that no app gets the requests for other hosts.
+    // Once the catch-all app is removed, no app serves other hosts.
     proxy.remove("c", 1, None).unwrap();
-    eventually("the one for the rest is gone", || !has_app(&proxy, "c")).await;
+    eventually("the catch-all app is removed", || !has_app(&proxy, "c")).await;
     assert_eq!(get_host(&mut all, "a.test").await, (200, "a".into()));
     assert_eq!(get_host(&mut all, "c.test").await.0, 404);
 }
@@ -120,7 +120,9 @@ async fn a_conflict_between_two_apps_is_rejected_with_its_reason() {
     ca.issue("b", &["b.test"]);
     let mut secure = new_app("b", &["b.test"]);
     secure.ports[0].tls = Some(ca.tls(&["b"]));
-    assert!(conflict_error(&proxy, secure).await.ends_with("one ends TLS there and the other does not"));
+    assert!(
+        conflict_error(&proxy, secure).await.ends_with("one terminates TLS there and the other does not")
+    );
     let mut proxied = new_app("b", &["b.test"]);
     proxied.ports[0].proxy_protocol = ProxyProtocol::Accept;
     proxied.ports[0].trusted_proxies = vec!["10.0.0.0/8".parse().unwrap()];
@@ -131,16 +133,17 @@ async fn a_conflict_between_two_apps_is_rejected_with_its_reason() {
         reason,
         format!("port {port} belongs to app `rest` for any host; one of the two must name its hosts")
     );
-    // The apps that were refused have left nothing behind.
+    // The rejected apps left no state behind.
     assert!(!has_app(&proxy, "b"));
-    // The next generation of an app may have the same hosts. A host that it gives up is free once the old generation is
-    // gone.
+    // The next generation of an app may have the same hosts. A host that it drops becomes free once the old generation
+    // is removed.
     serve(&proxy, &AppConfig { generation: 2, ..new_app("a", &["a.test"]) }).await;
     proxy.remove("a", 1, None).unwrap();
     serve(&proxy, &new_app("b", &["*.a.test"])).await;
 }
 
-/// Clients of one host, each on a connection that it keeps and on new ones in turn, until `stop`.
+/// Starts clients that send requests for `host` until `stop` is set, alternating between a keep-alive connection and
+/// new connections.
 fn start_load(
     listen: SocketAddr,
     host: &'static str,
@@ -176,7 +179,7 @@ struct Load {
 impl Load {
     async fn wait_for_progress(&self) {
         let before = self.requests.load(SeqCst);
-        eventually("the load goes on", || self.requests.load(SeqCst) > before + 50).await;
+        eventually("the clients make progress", || self.requests.load(SeqCst) > before + 50).await;
     }
 
     async fn assert_no_failures(mut self) -> usize {
@@ -211,14 +214,14 @@ async fn an_app_shifts_rolls_back_and_is_removed_while_another_serves_on_the_sam
     }
     stop.store(true, SeqCst);
     let requests = on_a.assert_no_failures().await;
-    // An app without clients goes away, and the port stays with the other one.
+    // An app without clients is removed, and the other app keeps the port.
     proxy.remove("a", 1, None).unwrap();
     on_b.wait_for_progress().await;
-    eventually("it is gone", || !has_app(&proxy, "a")).await;
+    eventually("the app is removed", || !has_app(&proxy, "a")).await;
     on_b.wait_for_progress().await;
     assert_eq!(get_host_once(listen, "a.test").await.0, 404);
     assert!(proxy.status().iter().all(|status| status.ports[0].state == PortState::Listening));
-    // The app comes back.
+    // The app is added again.
     serve(&proxy, &AppConfig { generation: 20, ..first }).await;
     assert_eq!(get_host_once(listen, "a.test").await, (200, "a".into()));
     stop_b.store(true, SeqCst);
@@ -238,7 +241,7 @@ async fn a_host_moves_from_one_app_to_another_without_a_failed_request() {
     let stop = Arc::new(AtomicBool::new(false));
     let loads = [("x.test", &["a", "b"][..]), ("a.test", &["a"]), ("b.test", &["b"])]
         .map(|(host, bodies)| start_load(listen, host, bodies, &stop));
-    // The host moves to the other app and back, each time past a generation that is never served.
+    // The host moves to the other app and back. Each move skips a generation that is prepared but never served.
     let mut serving = [("a", 1), ("b", 1)];
     for round in 0..10 {
         let (generation, moves_to_b) = (2 + 2 * round, round % 2 == 0);
@@ -254,7 +257,10 @@ async fn a_host_moves_from_one_app_to_another_without_a_failed_request() {
         proxy.prepare(old_owner.clone()).await.unwrap();
         proxy.prepare(new_owner.clone()).await.unwrap();
         let third = new_app("c", 1, &["x.test"], &a);
-        assert!(conflict_error(&proxy, third).await.contains("for host `x.test`"), "one of them has it");
+        assert!(
+            conflict_error(&proxy, third).await.contains("for host `x.test`"),
+            "one of the two apps owns the host"
+        );
         proxy.remove(&new_owner.app, generation, None).unwrap();
         proxy.prepare(AppConfig { generation: generation + 1, ..new_owner.clone() }).await.unwrap();
         proxy.serve(&new_owner.app, generation + 1).unwrap();
@@ -279,9 +285,9 @@ async fn a_host_moves_from_one_app_to_another_without_a_failed_request() {
     for load in loads {
         load.assert_no_failures().await;
     }
-    // An app that does not have the host does not keep others from it.
+    // An app that does not own the host does not block others from claiming it.
     proxy.remove("a", 21, None).unwrap();
-    eventually("it is gone", || !has_app(&proxy, "a")).await;
+    eventually("the app is removed", || !has_app(&proxy, "a")).await;
     serve(&proxy, &new_app("c", 1, &["x.test"], &b)).await;
 }
 
@@ -302,15 +308,15 @@ async fn a_host_claimed_by_two_apps_goes_to_the_newest_serving_generation() {
     serve(&proxy, &new_app("b", 3, &["b.test", "x.test"], &b)).await;
     serve(&proxy, &new_app("a", 1, &["a.test", "x.test"], &a)).await;
     assert_eq!(owner().await, "b");
-    // An app that goes back to a generation without the host gives it up.
+    // An app that rolls back to a generation without the host releases it.
     serve(&proxy, &new_app("b", 2, &["b.test"], &b)).await;
     assert_eq!(owner().await, "a");
-    // To have the host, all generations that share the clients of an app must have it.
+    // During a traffic split, an app owns a host only if both of its generations have it.
     proxy.share("b", 3, 50, 2).unwrap();
     assert_eq!(owner().await, "a");
     proxy.serve("b", 3).unwrap();
     assert_eq!(owner().await, "b");
-    // App `b` keeps the host when the other app gives it up, or takes it up again with an older generation.
+    // App `b` keeps the host when the other app releases it, or claims it again with an older generation.
     serve(&proxy, &new_app("a", 4, &["a.test"], &a)).await;
     assert_eq!(owner().await, "b");
     proxy.serve("a", 1).unwrap();
@@ -321,7 +327,7 @@ async fn a_host_claimed_by_two_apps_goes_to_the_newest_serving_generation() {
     for generation in [2, 3] {
         proxy.remove("b", generation, None).unwrap();
     }
-    eventually("it is gone", || !has_app(&proxy, "b")).await;
+    eventually("the app is removed", || !has_app(&proxy, "b")).await;
     assert_eq!(owner().await, "a");
     assert_eq!(get_host_once(listen, "b.test").await.0, 404);
 }
@@ -341,11 +347,11 @@ async fn a_removed_app_serves_its_hosts_with_connection_close_until_the_close_ho
     let mut client = connect(listen).await;
     send(&mut client, "GET / HTTP/1.1\r\nhost: b.test\r\n\r\n").await;
     assert_eq!(header_value(&read_response(&mut client).await.0, "connection"), None);
-    // Another app may have the host at once.
+    // Another app can claim the host immediately.
     let c = Origin::http("c").await;
     serve(&proxy, &app_for_hosts("c", Http, listen, &["a.test"], c.address)).await;
     assert_eq!(get_host_once(listen, "a.test").await, (200, "c".into()));
-    eventually("nothing of it is left", || !has_app(&proxy, "a")).await;
+    eventually("the old app is removed", || !has_app(&proxy, "a")).await;
 }
 
 #[tokio::test]
@@ -356,9 +362,9 @@ async fn removing_the_last_app_closes_the_port() {
     serve(&proxy, &app_for_hosts("b", Http, listen, &["b.test"], b.address)).await;
     proxy.remove("b", 1, None).unwrap();
     proxy.remove("a", 1, None).unwrap();
-    eventually("both are gone", || proxy.status().is_empty()).await;
+    eventually("both apps are removed", || proxy.status().is_empty()).await;
     assert!(TcpStream::connect(listen).await.is_err());
-    // The port may now speak another protocol, and belong to another app.
+    // The port can now be used with another protocol, and by another app.
     let greeter = Origin::greeter("hi").await;
     serve(&proxy, &app_for_hosts("a", Tcp, listen, &[], greeter.address)).await;
     assert_eq!(receive(&mut connect(listen).await, 2).await, b"hi");
@@ -398,14 +404,14 @@ async fn sni_selects_the_app_and_its_certificates() {
         assert_eq!(certificate(&stream), cert);
         assert!(request_over(&mut stream, name).await.ends_with(&format!("\r\n\r\n{body}")));
     }
-    // A host that is not served here, on a connection to one that is.
+    // A request for an unknown host, on a connection to a known host.
     let mut stream = tls(&connector, listen, "a.test").await.unwrap();
     assert!(request_over(&mut stream, "c.test").await.starts_with("HTTP/1.1 421 "));
     let unknown = tls(&connector, listen, "c.test").await.unwrap_err();
     assert!(unknown.to_string().contains("UnrecognisedName"), "{unknown}");
     let plain = app_for_hosts("c", Http, listen, &["c.test"], a.address);
-    assert!(conflict_error(&proxy, plain).await.ends_with("one ends TLS there and the other does not"));
-    // This app takes all other hosts.
+    assert!(conflict_error(&proxy, plain).await.ends_with("one terminates TLS there and the other does not"));
+    // A catch-all app serves all other hosts.
     let other = Origin::http("rest").await;
     let mut rest = app_for_hosts("rest", Http, listen, &[], other.address);
     rest.ports[0].tls = tls_of("b");
@@ -414,7 +420,7 @@ async fn sni_selects_the_app_and_its_certificates() {
     assert!(request_over(&mut stream, "c.test").await.ends_with("rest"));
 }
 
-/// One request, and its answer up to the end of its body.
+/// Sends one request and returns the complete response.
 async fn request_over<S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin>(
     stream: &mut S,
     host: &str,
@@ -423,11 +429,11 @@ async fn request_over<S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin>(
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut response = Vec::new();
     let read = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut response)).await;
-    read.expect("an answer in time").unwrap();
+    read.expect("a response in time").unwrap();
     String::from_utf8(response).unwrap()
 }
 
-/// An origin that ends TLS itself with this certificate and says its name.
+/// An origin that terminates TLS with the certificate `file`, and sends that name.
 async fn tls_origin(ca: &TestCa, file: &'static str) -> (SocketAddr, Proxy, Origin) {
     let greeter = Origin::greeter(file).await;
     let proxy = proxy();
@@ -456,17 +462,17 @@ async fn tls_passthrough_routes_sessions_by_sni() {
     }
     let unknown = tls(&connector, listen, "c.test").await.unwrap_err();
     assert!(unknown.to_string().contains("UnrecognisedName"), "{unknown}");
-    // The app that takes all other hosts also takes connections without TLS.
+    // The catch-all app also receives connections without TLS.
     let echo = Origin::echo().await;
     serve(&proxy, &app_for_hosts("rest", Tcp, listen, &[], echo.address)).await;
     let mut plain = connect(listen).await;
     send(&mut plain, "hello").await;
     assert_eq!(receive(&mut plain, 5).await, b"hello");
-    // Removing the app ends no session, not even one of its own.
+    // Removing an app closes no session, not even one of its own.
     let mut stream = tls(&connector, listen, "a.test").await.unwrap();
     proxy.remove("rest", 1, None).unwrap();
     proxy.remove("b", 1, None).unwrap();
-    eventually("both are gone", || !has_app(&proxy, "rest") && !has_app(&proxy, "b")).await;
+    eventually("both apps are removed", || !has_app(&proxy, "rest") && !has_app(&proxy, "b")).await;
     send(&mut plain, "again").await;
     assert_eq!(receive(&mut plain, 5).await, b"again");
     let mut received = String::new();

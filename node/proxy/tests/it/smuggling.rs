@@ -1,4 +1,4 @@
-//! Requests that two implementations could read differently never reach an origin.
+//! Request smuggling: requests that two implementations could parse differently never reach an origin.
 
 use std::sync::{
     Arc, Mutex,
@@ -10,7 +10,7 @@ use tokio::{io::AsyncReadExt, net::TcpStream};
 
 use crate::{frames::*, support::*};
 
-/// An origin that counts the request heads it sees.
+/// An origin that counts the request heads it receives.
 async fn counting_origin() -> (Origin, Arc<AtomicUsize>) {
     let received = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&received);
@@ -49,7 +49,7 @@ async fn every_ambiguous_request_is_rejected_and_nothing_is_forwarded() {
         ("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: +1\r\n\r\nX", 400),
         ("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: -1\r\n\r\nX", 400),
         ("POST / HTTP/1.1\r\nHost: a\r\nContent-Length : 1\r\n\r\nX", 400),
-        // The first length that is below zero for readers who count with a sign.
+        // The smallest length that is negative as a signed 64-bit integer.
         ("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 9223372036854775808\r\n\r\nX", 400),
         ("POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n", 400),
         ("POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: identity\r\n\r\n", 400),
@@ -82,7 +82,7 @@ async fn every_ambiguous_request_is_rejected_and_nothing_is_forwarded() {
         let start: String = request.chars().take(120).collect();
         assert!(response.starts_with("HTTP/1.1 "), "{start:?}: {response:?}");
         assert_eq!(status(&response), want, "{start:?}");
-        assert_eq!(response.matches("HTTP/1.1").count(), 1, "one answer and the end: {start:?}");
+        assert_eq!(response.matches("HTTP/1.1").count(), 1, "expected one response, then EOF: {start:?}");
     }
     assert_eq!(received.load(SeqCst), 0);
 }
@@ -119,7 +119,7 @@ async fn a_response_with_ambiguous_framing_is_not_forwarded() {
     }
 }
 
-/// An origin that reads strictly what it gets, and writes down each message: request line and body.
+/// An origin that parses requests strictly, and records the request line and body of each.
 async fn recording_origin() -> (Origin, Arc<Mutex<Vec<String>>>) {
     let received = Arc::new(Mutex::new(Vec::new()));
     let log = Arc::clone(&received);
@@ -168,8 +168,8 @@ async fn read_chunked_body(stream: &mut TcpStream) -> Option<Vec<u8>> {
     }
 }
 
-/// The classes have the names that attackers give them. CL.TE, for example, means that of two readers in a row the
-/// first goes by Content-Length and the second by Transfer-Encoding.
+/// The classes have their usual names from the request smuggling literature. In CL.TE, for example, the front end uses
+/// Content-Length and the back end uses Transfer-Encoding.
 #[tokio::test]
 async fn the_origin_receives_at_most_one_request_for_each_smuggling_class() {
     const EVIL: &str = "GET /evil HTTP/1.1\r\nHost: a\r\n\r\n";
@@ -184,90 +184,90 @@ async fn the_origin_receives_at_most_one_request_for_each_smuggling_class() {
     for (class, message, want) in [
         ("CL.TE", post("Content-Length: 6\r\nTransfer-Encoding: chunked\r\n", &format!("0\r\n\r\n{EVIL}")), none),
         ("TE.CL", post("Transfer-Encoding: chunked\r\nContent-Length: 4\r\n", &chunked), none),
-        ("TE.TE, another case", post("Transfer-Encoding: CHUNKED\r\n", &chunked), as_body),
+        ("TE.TE, upper case", post("Transfer-Encoding: CHUNKED\r\n", &chunked), as_body),
         ("TE.TE, twice", post("Transfer-Encoding: chunked\r\nTransfer-Encoding: cow\r\n", &chunked), none),
-        ("TE.TE, twice the same", post("Transfer-Encoding: chunked\r\nTransfer-Encoding: chunked\r\n", &chunked), none),
+        ("TE.TE, duplicate", post("Transfer-Encoding: chunked\r\nTransfer-Encoding: chunked\r\n", &chunked), none),
         ("TE.TE, a list", post("Transfer-Encoding: chunked, identity\r\n", &chunked), none),
         ("TE.TE, identity", post("Transfer-Encoding: identity\r\n", EVIL), none),
-        ("TE.TE, an x in front", post("Transfer-Encoding: xchunked\r\n", &chunked), none),
+        ("TE.TE, prefixed with x", post("Transfer-Encoding: xchunked\r\n", &chunked), none),
         ("TE.TE, a tab", post("Transfer-Encoding:\tchunked\r\n", &chunked), as_body),
         ("TE.TE, a vertical tab", post("Transfer-Encoding: \x0bchunked\r\n", &chunked), none),
         ("TE.TE, quotes", post("Transfer-Encoding: \"chunked\"\r\n", &chunked), none),
         ("TE.TE, a space before the colon", post("Transfer-Encoding : chunked\r\n", &chunked), none),
         ("TE.TE, folded", post("Transfer-Encoding:\r\n chunked\r\n", &chunked), none),
-        ("TE.TE, behind another line end", post("X: y\nTransfer-Encoding: chunked\r\n", &chunked), none),
-        ("TE.TE, behind a bare CR", post("X: y\rTransfer-Encoding: chunked\r\n", &chunked), none),
-        ("TE.0: the length of the body is left out", post("Transfer-Encoding: chunked\r\n", EVIL), none),
+        ("TE.TE, after a bare LF", post("X: y\nTransfer-Encoding: chunked\r\n", &chunked), none),
+        ("TE.TE, after a bare CR", post("X: y\rTransfer-Encoding: chunked\r\n", &chunked), none),
+        ("TE.0: a body without chunk framing", post("Transfer-Encoding: chunked\r\n", EVIL), none),
         ("CL.0", post(&length_header, EVIL), as_body),
         ("0.CL", post(&format!("Content-Length: 0\r\n{length_header}"), EVIL), none),
         ("CL.CL", post(&format!("{length_header}Content-Length: 0\r\n"), EVIL), none),
         ("CL with a sign", post(&format!("Content-Length: +{}\r\n", EVIL.len()), EVIL), none),
-        ("CL in another base", post("Content-Length: 0x21\r\n", EVIL), none),
+        ("CL in hexadecimal", post("Content-Length: 0x21\r\n", EVIL), none),
         ("CL with a list", post("Content-Length: 0, 33\r\n", EVIL), none),
         ("CL beyond 64 bits", post("Content-Length: 18446744073709551649\r\n", EVIL), none),
         ("a chunk size beyond 63 bits", post("Transfer-Encoding: chunked\r\n", &format!("8000000000000000\r\n{EVIL}\r\n0\r\n\r\n")), none),
         ("a chunk size beyond 64 bits", post("Transfer-Encoding: chunked\r\n", &format!("10000000000000021\r\n{EVIL}\r\n0\r\n\r\n")), none),
-        ("a chunk that ends with LF alone", post("Transfer-Encoding: chunked\r\n", &format!("{:x}\n{EVIL}\r\n0\r\n\r\n", EVIL.len())), none),
+        ("a chunk size with a bare LF", post("Transfer-Encoding: chunked\r\n", &format!("{:x}\n{EVIL}\r\n0\r\n\r\n", EVIL.len())), none),
         ("a chunk extension with LF", post("Transfer-Encoding: chunked\r\n", &format!("2;\nxx\r\n21\r\n{EVIL}\r\n0\r\n\r\n")), none),
-        ("TE.TE, a space behind", post("Transfer-Encoding: chunked \r\n", &chunked), as_body),
+        ("TE.TE, a trailing space", post("Transfer-Encoding: chunked \r\n", &chunked), as_body),
         ("TE.TE, a parameter", post("Transfer-Encoding: chunked;a=b\r\n", &chunked), none),
         ("TE.TE, a comma", post("Transfer-Encoding: ,chunked\r\n", &chunked), none),
         ("TE.TE, empty", post("Transfer-Encoding:\r\n", &chunked), none),
-        ("TE.TE, a form feed behind", post("Transfer-Encoding: chunked\x0c\r\n", &chunked), none),
+        ("TE.TE, a trailing form feed", post("Transfer-Encoding: chunked\x0c\r\n", &chunked), none),
         ("TE.TE, NUL in the name", post("Transfer-Encoding\0: chunked\r\n", &chunked), none),
-        ("TE.TE, a name of another alphabet", post("Transfer\u{2d}Encod\u{131}ng: chunked\r\n", &chunked), none),
-        ("TE.TE, on the line below", post("Transfer-Encoding:\r\nchunked\r\n", &chunked), none),
+        ("TE.TE, a non-ASCII name", post("Transfer\u{2d}Encod\u{131}ng: chunked\r\n", &chunked), none),
+        ("TE.TE, on the next line", post("Transfer-Encoding:\r\nchunked\r\n", &chunked), none),
         ("TE.TE, the first line folded", format!("POST /good HTTP/1.1\r\n Transfer-Encoding: chunked\r\nHost: a\r\n\r\n{chunked}"), none),
-        ("TE.TE, two and a length", post(&format!("{length_header}Transfer-Encoding: x\r\nTransfer-Encoding: chunked\r\n"), &chunked), none),
+        ("TE.TE, twice, with CL", post(&format!("{length_header}Transfer-Encoding: x\r\nTransfer-Encoding: chunked\r\n"), &chunked), none),
         ("CL with a space in it", post("Content-Length: 3 1\r\n", EVIL), none),
         ("CL in quotes", post("Content-Length: \"31\"\r\n", EVIL), none),
         ("CL with a fraction", post("Content-Length: 31.0\r\n", EVIL), none),
         ("CL empty", post("Content-Length:\r\n", EVIL), none),
-        ("CL in other digits", post("Content-Length: \u{ff13}\u{ff11}\r\n", EVIL), none),
+        ("CL with full-width digits", post("Content-Length: \u{ff13}\u{ff11}\r\n", EVIL), none),
         ("CL folded", post(&format!("Content-Length:\r\n {}\r\n", EVIL.len()), EVIL), none),
-        ("CL with zeros in front", post(&format!("Content-Length: 000{}\r\n", EVIL.len()), EVIL), as_body),
+        ("CL with leading zeros", post(&format!("Content-Length: 000{}\r\n", EVIL.len()), EVIL), as_body),
         ("a chunk size with a sign", post("Transfer-Encoding: chunked\r\n", &format!("+{size}\r\n{EVIL}\r\n0\r\n\r\n")), none),
-        ("a chunk size with a base", post("Transfer-Encoding: chunked\r\n", &format!("0x{size}\r\n{EVIL}\r\n0\r\n\r\n")), none),
-        ("a chunk size with a space in front", post("Transfer-Encoding: chunked\r\n", &format!(" {size}\r\n{EVIL}\r\n0\r\n\r\n")), none),
-        ("a chunk size in two words", post("Transfer-Encoding: chunked\r\n", &format!("1 f\r\n{EVIL}\r\n0\r\n\r\n")), none),
+        ("a chunk size with a 0x prefix", post("Transfer-Encoding: chunked\r\n", &format!("0x{size}\r\n{EVIL}\r\n0\r\n\r\n")), none),
+        ("a chunk size with a leading space", post("Transfer-Encoding: chunked\r\n", &format!(" {size}\r\n{EVIL}\r\n0\r\n\r\n")), none),
+        ("a chunk size with an inner space", post("Transfer-Encoding: chunked\r\n", &format!("1 f\r\n{EVIL}\r\n0\r\n\r\n")), none),
         ("no chunk size", post("Transfer-Encoding: chunked\r\n", &format!("\r\n{EVIL}\r\n0\r\n\r\n")), none),
         ("no chunk size and an extension", post("Transfer-Encoding: chunked\r\n", &format!(";{size}\r\n{EVIL}\r\n0\r\n\r\n")), none),
-        ("a chunk size that is below zero", post("Transfer-Encoding: chunked\r\n", &format!("-{size}\r\n{EVIL}\r\n0\r\n\r\n")), none),
-        ("a chunk that is longer than it says", post("Transfer-Encoding: chunked\r\n", &format!("1\r\n{EVIL}\r\n0\r\n\r\n")), none),
-        ("a chunk with LF behind", post("Transfer-Encoding: chunked\r\n", "1\r\nx\n0\r\n\r\n"), none),
-        ("a chunk with two other bytes behind", post("Transfer-Encoding: chunked\r\n", "1\r\nxyz0\r\n\r\n"), none),
+        ("a negative chunk size", post("Transfer-Encoding: chunked\r\n", &format!("-{size}\r\n{EVIL}\r\n0\r\n\r\n")), none),
+        ("a chunk longer than its size", post("Transfer-Encoding: chunked\r\n", &format!("1\r\n{EVIL}\r\n0\r\n\r\n")), none),
+        ("a chunk followed by a bare LF", post("Transfer-Encoding: chunked\r\n", "1\r\nx\n0\r\n\r\n"), none),
+        ("a chunk not followed by CR LF", post("Transfer-Encoding: chunked\r\n", "1\r\nxyz0\r\n\r\n"), none),
         ("a chunk size with a bare CR", post("Transfer-Encoding: chunked\r\n", &format!("1\rf\r\n{EVIL}\r\n0\r\n\r\n")), none),
         ("a chunk extension with a bare CR", post("Transfer-Encoding: chunked\r\n", &format!("{size};\rx\r\n{EVIL}\r\n0\r\n\r\n")), none),
         ("a chunk extension with NUL", post("Transfer-Encoding: chunked\r\n", &format!("{size};\0\r\n{EVIL}\r\n0\r\n\r\n")), none),
         ("a chunk extension with a quote", post("Transfer-Encoding: chunked\r\n", &format!("{size};a=\"\r\n{EVIL}\r\n0\r\n\r\n")), as_body),
-        ("a chunk extension without end", post("Transfer-Encoding: chunked\r\n", &format!("{size};{}\r\n{EVIL}\r\n0\r\n\r\n", "x".repeat(20_000))), none),
-        ("a trailer that frames", post("Transfer-Encoding: chunked\r\n", "1\r\nx\r\n0\r\nContent-Length: 33\r\nTransfer-Encoding: chunked\r\nHost: b\r\n\r\n"), &["POST /good HTTP/1.1 x"]),
-        ("a trailer that is folded", post("Transfer-Encoding: chunked\r\n", &format!("1\r\nx\r\n0\r\nX: y\r\n {EVIL}")), none),
+        ("an oversized chunk extension", post("Transfer-Encoding: chunked\r\n", &format!("{size};{}\r\n{EVIL}\r\n0\r\n\r\n", "x".repeat(20_000))), none),
+        ("framing headers in trailers", post("Transfer-Encoding: chunked\r\n", "1\r\nx\r\n0\r\nContent-Length: 33\r\nTransfer-Encoding: chunked\r\nHost: b\r\n\r\n"), &["POST /good HTTP/1.1 x"]),
+        ("a folded trailer", post("Transfer-Encoding: chunked\r\n", &format!("1\r\nx\r\n0\r\nX: y\r\n {EVIL}")), none),
         ("a trailer with a space before the colon", post("Transfer-Encoding: chunked\r\n", "1\r\nx\r\n0\r\nX : y\r\n\r\n"), none),
         ("a trailer that ends with LF", post("Transfer-Encoding: chunked\r\n", "1\r\nx\r\n0\r\nX: y\n\r\n"), none),
-        ("a trailer that is no field", post("Transfer-Encoding: chunked\r\n", &format!("1\r\nx\r\n0\r\n{EVIL}")), none),
-        ("an empty line in front", format!("\r\n{}", post(&length_header, EVIL)), as_body),
-        ("a request line with a space in front", format!(" {}", post(&length_header, EVIL)), none),
+        ("a malformed trailer", post("Transfer-Encoding: chunked\r\n", &format!("1\r\nx\r\n0\r\n{EVIL}")), none),
+        ("a leading empty line", format!("\r\n{}", post(&length_header, EVIL)), as_body),
+        ("a request line with a leading space", format!(" {}", post(&length_header, EVIL)), none),
         ("a request line with tabs", "GET\t/good\tHTTP/1.1\r\nHost: a\r\n\r\n".to_owned(), none),
-        ("a request line with a space behind", "GET /good HTTP/1.1 \r\nHost: a\r\n\r\n".to_owned(), none),
+        ("a request line with a trailing space", "GET /good HTTP/1.1 \r\nHost: a\r\n\r\n".to_owned(), none),
         ("a request line with a bare CR", "GET /good\rHTTP/1.1\r\nHost: a\r\n\r\n".to_owned(), none),
-        ("a version in another case", "GET /good http/1.1\r\nHost: a\r\n\r\n".to_owned(), none),
-        ("a version that is none", "GET /good HTTP/1.10\r\nHost: a\r\n\r\n".to_owned(), none),
+        ("a lower-case version", "GET /good http/1.1\r\nHost: a\r\n\r\n".to_owned(), none),
+        ("an invalid version", "GET /good HTTP/1.10\r\nHost: a\r\n\r\n".to_owned(), none),
         ("HTTP/2.0 in text", "GET /good HTTP/2.0\r\nHost: a\r\n\r\n".to_owned(), none),
         ("a line without a colon", post("X\r\n", ""), none),
         ("a line without a name", post(": x\r\n", ""), none),
-        ("a host folded", "GET /good HTTP/1.1\r\nHost:\r\n a\r\n\r\n".to_owned(), none),
+        ("a folded host", "GET /good HTTP/1.1\r\nHost:\r\n a\r\n\r\n".to_owned(), none),
         ("a host with a space before the colon", "GET /good HTTP/1.1\r\nHost : a\r\n\r\n".to_owned(), none),
         ("a host with a path", "GET /good HTTP/1.1\r\nHost: a/evil\r\n\r\n".to_owned(), none),
-        ("a host with a user", "GET /good HTTP/1.1\r\nHost: good@evil\r\n\r\n".to_owned(), none),
-        ("a host in two words", "GET /good HTTP/1.1\r\nHost: a b\r\n\r\n".to_owned(), none),
-        ("a length in HTTP/1.0 with an encoding", format!("POST /good HTTP/1.0\r\nHost: a\r\nConnection: keep-alive\r\nTransfer-Encoding: chunked\r\n\r\n{chunked}"), none),
+        ("a host with userinfo", "GET /good HTTP/1.1\r\nHost: good@evil\r\n\r\n".to_owned(), none),
+        ("a host with an inner space", "GET /good HTTP/1.1\r\nHost: a b\r\n\r\n".to_owned(), none),
+        ("Transfer-Encoding in HTTP/1.0", format!("POST /good HTTP/1.0\r\nHost: a\r\nConnection: keep-alive\r\nTransfer-Encoding: chunked\r\n\r\n{chunked}"), none),
         ("HTTP/0.9", format!("GET /good\r\n{EVIL}"), none),
         ("a GET with a body", format!("GET /good HTTP/1.1\r\nHost: a\r\n{length_header}\r\n{EVIL}"), &[&format!("GET /good HTTP/1.1 {EVIL}")]),
         ("Expect and an early body", post(&format!("{length_header}Expect: 100-continue\r\n"), EVIL), as_body),
         ("two hosts", "GET /good HTTP/1.1\r\nHost: a\r\nHost: b\r\n\r\n".to_owned(), none),
-        ("an address of another host", "GET http://b/good HTTP/1.1\r\nHost: a\r\n\r\n".to_owned(), &["GET /good HTTP/1.1 "]),
-        ("a request named in Connection", post(&format!("{length_header}Connection: content-length, host\r\n"), EVIL), as_body),
+        ("absolute form with a different host", "GET http://b/good HTTP/1.1\r\nHost: a\r\n\r\n".to_owned(), &["GET /good HTTP/1.1 "]),
+        ("Content-Length and Host listed in Connection", post(&format!("{length_header}Connection: content-length, host\r\n"), EVIL), as_body),
         ("h2c", "GET /good HTTP/1.1\r\nHost: a\r\nConnection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABkAAQAAP__\r\n\r\n".to_owned(), &["GET /good HTTP/1.1 "]),
     ] {
         let (origin, received) = recording_origin().await;
@@ -282,14 +282,14 @@ async fn the_origin_receives_at_most_one_request_for_each_smuggling_class() {
         };
         assert_eq!(*received.lock().unwrap(), want, "{class}: {response}");
         assert_eq!(status(&response) == 200, want.len() == 1, "{class}: {response}");
-        assert_eq!(response.matches("HTTP/1.1").count(), 1, "one answer, and the end: {class}: {response}");
-        // Whatever the request did with the connection to the origin, the next one gets its own answer.
+        assert_eq!(response.matches("HTTP/1.1").count(), 1, "expected one response, then EOF: {class}: {response}");
+        // Whatever happened to the upstream connection, the next request gets its own response.
         assert_eq!(get(&mut connect(listen).await, "/next").await.0, 200, "{class}");
         assert_eq!(received.lock().unwrap().last().unwrap(), "GET /next HTTP/1.1 ", "{class}");
     }
 }
 
-/// The same from HTTP/2, where a value may hold what is structure in HTTP/1.1 (RFC 9113 §10.3).
+/// Smuggling through an HTTP/2 downgrade, where a header value may contain HTTP/1.1 delimiters (RFC 9113 §10.3).
 #[tokio::test]
 async fn the_origin_receives_at_most_one_request_for_each_http2_downgrade_class() {
     const EVIL: &str = "GET /evil HTTP/1.1\r\nHost: a\r\n\r\n";
@@ -315,15 +315,15 @@ async fn the_origin_receives_at_most_one_request_for_each_http2_downgrade_class(
     let good = &["GET /good HTTP/1.1 "][..];
     let length = EVIL.len().to_string();
     for (class, frames, want) in [
-        ("nothing wrong", get(&[]), good),
+        ("a valid request", get(&[]), good),
         ("H2.CL, too short", post(&[("content-length", "0")], EVIL), none),
         ("H2.CL, too long", post(&[("content-length", "99")], EVIL), none),
         ("H2.CL, beyond 63 bits", post(&[("content-length", "9223372036854775808")], EVIL), none),
         ("H2.CL, twice", post(&[("content-length", &length), ("content-length", "0")], EVIL), none),
-        ("H2.CL, right", post(&[("content-length", &length)], EVIL), as_body),
+        ("H2.CL, correct", post(&[("content-length", &length)], EVIL), as_body),
         ("H2.TE", post(&[("transfer-encoding", "chunked")], &format!("0\r\n\r\n{EVIL}")), none),
         (
-            "H2.TE in another case",
+            "H2.TE with an upper-case name",
             post(&[("Transfer-Encoding", "chunked")], &format!("0\r\n\r\n{EVIL}")),
             none,
         ),
@@ -340,22 +340,22 @@ async fn the_origin_receives_at_most_one_request_for_each_http2_downgrade_class(
         ("a path with a whole request", path(&format!("/good HTTP/1.1\r\nHost: a\r\n\r\n{EVIL}")), none),
         ("a path with LF", path("/good\n"), none),
         ("a path without a slash", path("good"), none),
-        ("a path that is an address", path("http://b/good"), none),
+        ("a path that is a URL", path("http://b/good"), none),
         ("a path with NUL", path("/good\0"), none),
         ("a method with a space", pseudo("GET /evil HTTP/1.1\r\nX:", "http", "a"), none),
         ("a method with CR LF", pseudo("GET\r\n", "http", "a"), none),
         ("a scheme with a host", pseudo("GET", "http://evil/?", "a"), none),
         ("an authority with CR LF", pseudo("GET", "http", "a\r\nX: y"), none),
         ("an authority with a path", pseudo("GET", "http", "a/evil"), none),
-        ("an authority with a user", pseudo("GET", "http", "good@evil"), none),
+        ("an authority with userinfo", pseudo("GET", "http", "good@evil"), none),
         ("an empty authority", pseudo("GET", "http", ""), none),
-        ("an authority and another Host", get(&[("host", "b")]), none),
+        ("an authority and a different Host", get(&[("host", "b")]), none),
         ("an authority and the same Host", get(&[("host", "a")]), good),
         ("two Hosts", get(&[("host", "a"), ("host", "a")]), none),
-        ("Connection names Host", get(&[("connection", "host")]), none),
+        ("Host listed in Connection", get(&[("connection", "host")]), none),
         ("h2c", get(&[("upgrade", "h2c")]), none),
         (
-            "a trailer that frames",
+            "framing headers in trailers",
             [
                 frame(HEADERS, END_HEADERS, 1, &post_header_block("/good", &[])),
                 frame(DATA, 0, 1, b"x"),
@@ -370,7 +370,7 @@ async fn the_origin_receives_at_most_one_request_for_each_http2_downgrade_class(
             none,
         ),
         (
-            "a trailer that is a field of a head",
+            "Host and X-Forwarded-For in trailers",
             [
                 frame(HEADERS, END_HEADERS, 1, &post_header_block("/good", &[])),
                 frame(DATA, 0, 1, b"x"),
@@ -395,8 +395,8 @@ async fn the_origin_receives_at_most_one_request_for_each_http2_downgrade_class(
         assert_eq!(self::get(&mut connect(listen).await, "/next").await.0, 200, "{class}");
         let mut forwarded = received.lock().unwrap().clone();
         let next = forwarded.iter().position(|request| request == "GET /next HTTP/1.1 ");
-        forwarded.remove(next.expect("the next one gets its own answer"));
-        // A head that is sound by itself may be on its way before the frame comes that breaks its promise.
+        forwarded.remove(next.expect("the next request reaches the origin"));
+        // A valid head may already be forwarded when the DATA frame that violates its content-length arrives.
         let is_head_only = class == "H2.CL, too short" && forwarded == ["POST /good HTTP/1.1 "];
         assert!(forwarded == want || is_head_only, "{class}: {got:?}: {forwarded:?}");
     }

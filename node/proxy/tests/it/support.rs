@@ -1,4 +1,4 @@
-//! What the tests share: a proxy, raw connections, scripted origins, and waiting without sleeping.
+//! Shared test helpers: a proxy, raw connections, scripted origins, and polling for conditions.
 
 use std::{
     future::Future,
@@ -38,13 +38,14 @@ pub(crate) fn proxy() -> Proxy {
     proxy_with(|_| ())
 }
 
-/// An address nobody uses. It stays bound, without listening, until the process ends, so that no other
-/// test and no outgoing connection gets it; `SO_REUSEADDR` lets the proxy under test have it.
+/// Reserves an unused address. It stays bound, without listening, until the process exits, so that no other test or
+/// outgoing connection gets it; `SO_REUSEADDR` lets the proxy under test bind it.
 pub(crate) fn free_addr() -> SocketAddr {
     free_addr_at(LOCALHOST)
 }
 
-/// The same at another address, or at all of them: what had the port at one of the others may still be known there.
+/// Reserves an unused port on `address`, which may be a wildcard. A port that is free on one address may still be in
+/// use on another.
 pub(crate) fn free_addr_at(address: IpAddr) -> SocketAddr {
     let address = SocketAddr::new(address, 0);
     let holder = Socket::new(Domain::for_address(address), Type::STREAM, None).unwrap();
@@ -55,7 +56,7 @@ pub(crate) fn free_addr_at(address: IpAddr) -> SocketAddr {
     address
 }
 
-/// An app on a free port in front of `targets`, not checked.
+/// An app on a free port in front of `targets`, without health checks.
 pub(crate) fn app(protocol: Protocol, targets: &[SocketAddr]) -> (AppConfig, SocketAddr) {
     let listen = free_addr();
     let targets: Vec<String> = targets.iter().map(ToString::to_string).collect();
@@ -79,7 +80,7 @@ pub(crate) async fn serve(proxy: &Proxy, app: &AppConfig) {
     proxy.serve(&app.app, app.generation).unwrap();
 }
 
-/// A proxy that serves `targets`, and the address where it listens.
+/// Starts a proxy in front of `targets`, and returns it with its listen address.
 pub(crate) async fn serve_targets(protocol: Protocol, targets: &[SocketAddr]) -> (Proxy, SocketAddr) {
     let proxy = proxy();
     let (app, listen) = app(protocol, targets);
@@ -87,7 +88,7 @@ pub(crate) async fn serve_targets(protocol: Protocol, targets: &[SocketAddr]) ->
     (proxy, listen)
 }
 
-/// Numbers from a seed (Vigna's splitmix64).
+/// A seeded random number generator (Vigna's splitmix64).
 pub(crate) struct Random(pub(crate) u64);
 
 impl Random {
@@ -107,14 +108,14 @@ impl Random {
 pub(crate) async fn eventually(what: &str, mut is_true: impl FnMut() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !is_true() {
-        assert!(Instant::now() < deadline, "never: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for: {what}");
         sleep(Duration::from_millis(5)).await;
     }
 }
 
 pub(crate) type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// An origin that hands each connection to a script. It ends when this is dropped.
+/// An origin server that runs a script for each connection. It stops when dropped.
 pub(crate) struct Origin {
     pub(crate) address: SocketAddr,
     pub(crate) accepted: Arc<AtomicUsize>,
@@ -153,7 +154,7 @@ impl Origin {
         self.accepted.load(SeqCst)
     }
 
-    /// An origin that sends back what it gets, and ends a connection when the client does.
+    /// An origin that echoes what it receives, and closes a connection when the client does.
     pub(crate) async fn echo() -> Origin {
         Origin::new(|mut stream| {
             Box::pin(async move {
@@ -166,7 +167,7 @@ impl Origin {
         .await
     }
 
-    /// An origin that says its name on each connection and closes it.
+    /// An origin that sends `name` on each connection and closes it.
     pub(crate) async fn greeter(name: &'static str) -> Origin {
         Origin::new(move |mut stream| {
             Box::pin(async move {
@@ -176,7 +177,7 @@ impl Origin {
         .await
     }
 
-    /// An origin that answers each request with `body`; the path of the request is in `x-path`.
+    /// An origin that responds to each request with 200 and `body`.
     pub(crate) async fn http(body: &'static str) -> Origin {
         Origin::new(move |mut stream| {
             Box::pin(async move {
@@ -193,7 +194,8 @@ impl Origin {
         .await
     }
 
-    /// An origin that answers the first request of every connection with these bytes, then lets `after` happen.
+    /// An origin that responds to the first request of each connection with these bytes, and then does what `after`
+    /// specifies.
     pub(crate) async fn respond_once(response: impl Into<Vec<u8>>, after: AfterResponse) -> Origin {
         let response = response.into();
         Origin::new(move |mut stream| {
@@ -221,7 +223,7 @@ pub(crate) enum AfterResponse {
     Hold,
 }
 
-/// Keeps a connection open and reads on until the other side ends it.
+/// Keeps a connection open and discards its data until the peer closes it.
 pub(crate) async fn hold(mut stream: TcpStream) {
     let mut rest = Vec::new();
     let _ended = stream.read_to_end(&mut rest).await;
@@ -246,15 +248,15 @@ pub(crate) async fn receive(stream: &mut TcpStream, n: usize) -> Vec<u8> {
     bytes
 }
 
-/// Reads everything until the end of the connection; an error if it ends with a reset.
+/// Reads until EOF. Fails if the connection is reset.
 pub(crate) async fn read_to_end(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    timeout(TIMEOUT, stream.read_to_end(&mut bytes)).await.expect("an end in time")?;
+    timeout(TIMEOUT, stream.read_to_end(&mut bytes)).await.expect("EOF in time")?;
     Ok(bytes)
 }
 
 pub(crate) async fn assert_reset(stream: &mut TcpStream) {
-    let error = read_to_end(stream).await.expect_err("a reset, not a clean end");
+    let error = read_to_end(stream).await.expect_err("a reset, not EOF");
     assert_eq!(error.kind(), io::ErrorKind::ConnectionReset, "{error}");
 }
 
@@ -286,11 +288,13 @@ pub(crate) fn status(head: &str) -> u16 {
     head.split(' ').nth(1).unwrap_or_else(|| panic!("no status line: {head:?}")).parse().unwrap()
 }
 
-/// Reads a response of known length: its head and its body.
+/// Reads a response with a `content-length`, and returns its head and body.
 pub(crate) async fn read_response(stream: &mut TcpStream) -> (String, String) {
     let head = read_head(stream).await.unwrap();
-    let length =
-        header_value(&head, "content-length").unwrap_or_else(|| panic!("no length: {head}")).parse().unwrap();
+    let length = header_value(&head, "content-length")
+        .unwrap_or_else(|| panic!("no content-length: {head}"))
+        .parse()
+        .unwrap();
     let body = receive(stream, length).await;
     (head, String::from_utf8(body).unwrap())
 }
@@ -304,8 +308,8 @@ pub(crate) async fn get(stream: &mut TcpStream, path: &str) -> (u16, String) {
 
 pub(crate) const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
-/// Where the program is. Without it the test is skipped, or fails when `FLOTILLA_REQUIRE=all`.
-#[allow(clippy::print_stderr, reason = "a test that is skipped says so")]
+/// Returns the path of a program. If it is missing, the test is skipped, or fails when `FLOTILLA_REQUIRE=all`.
+#[allow(clippy::print_stderr, reason = "skipped tests are reported")]
 pub(crate) fn program(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let directories = std::env::split_paths(&path).chain(["/usr/sbin".into()]);

@@ -1,4 +1,4 @@
-//! Targets that are sloppy, early, slow or unhealthy.
+//! Targets that are non-conforming, respond early, are slow or are unhealthy.
 
 use std::{
     sync::{
@@ -22,10 +22,10 @@ use tokio::{
 use crate::{any_client::*, support::*, tls_support::TestCa};
 
 const MIB: usize = 1024 * 1024;
-/// More than the socket buffers towards a target hold.
+/// More bytes than the socket buffers of an upstream connection hold.
 const LARGE: usize = 12 * MIB;
 
-/// A body that is all there from the start.
+/// A body of `length` bytes that is available immediately.
 fn body_of(length: usize) -> mpsc::Receiver<Bytes> {
     let (body, chunks) = mpsc::channel(1);
     body.try_send(vec![0; length].into()).unwrap();
@@ -95,7 +95,7 @@ async fn a_204_loses_its_content_length_and_a_304_keeps_it() {
 async fn a_body_after_the_response_to_a_head_request_reaches_no_client() {
     const HEAD: &str = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n";
     const BODY: &str = "5\r\nstray\r\n0\r\n\r\n";
-    // A body that arrives only after the connection was reused cannot be told from a malformed response.
+    // A body that arrives only after the connection was reused is indistinguishable from a malformed response.
     for (is_late, expected) in [(false, 200), (true, 502)] {
         let origin = Origin::new(move |mut stream| {
             Box::pin(async move {
@@ -200,7 +200,7 @@ async fn a_target_may_close_tls_without_close_notify_unless_its_body_is_incomple
     }
 }
 
-/// Responds with 202 at once, and then reports how much of the body has arrived.
+/// Responds with 202 immediately, and then reports how many body bytes have arrived.
 async fn accept_early(stream: impl AsyncRead + AsyncWrite + Unpin, length: usize, report: mpsc::Sender<u64>) {
     let mut stream = skip_head(stream).await;
     stream.write_all(b"HTTP/1.1 202 x\r\nconnection: close\r\ncontent-length: 2\r\n\r\nok").await.unwrap();
@@ -319,7 +319,8 @@ async fn a_busy_target_may_pause_for_longer_than_the_request_body_timeout() {
     assert_eq!(status(&read_response(&mut client).await.0), 200);
 }
 
-/// A target whose check passes or fails, and that responds to other requests with its name, or with 503 while it is down.
+/// A target that responds to health checks with the status `check`, and to other requests with its name and 200, or 503
+/// while `is_down`.
 async fn server(name: &'static str, check: u16, is_down: &Arc<AtomicBool>) -> Origin {
     let is_down = Arc::clone(is_down);
     Origin::new(move |mut stream| {
@@ -356,7 +357,7 @@ async fn unhealthy_targets_get_no_traffic_even_if_the_only_healthy_one_fails_req
     .await;
     let is_checked =
         || site.proxy.status()[0].targets.iter().all(|target| target.endpoints[0].available.is_some());
-    eventually("all are checked", is_checked).await;
+    eventually("all targets have been checked", is_checked).await;
     let client = site.client(Version::Http1).await;
     for status in [200, 503, 200] {
         is_down.store(status == 503, SeqCst);
@@ -376,13 +377,14 @@ async fn outliers_are_ejected_without_a_health_check() {
     for _ in 0..10 {
         client.get("/", &[]).await;
     }
-    eventually("it is ejected", || site.proxy.status()[0].targets[0].endpoints[0].ejected).await;
+    eventually("the failing endpoint is ejected", || site.proxy.status()[0].targets[0].endpoints[0].ejected)
+        .await;
     for _ in 0..4 {
         assert_eq!(client.get("/", &[]).await.body, "good");
     }
 }
 
-/// A target that responds with its name, and gives a session cookie to clients that have none.
+/// A target that responds with its name, and sets a session cookie for clients that have none.
 async fn session_origin(name: &'static str) -> Origin {
     static SESSIONS: AtomicUsize = AtomicUsize::new(0);
     Origin::new(move |mut stream| {

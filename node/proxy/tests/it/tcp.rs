@@ -55,7 +55,7 @@ async fn a_reset_by_the_origin_is_propagated_to_the_client() {
     let mut client = connect(listen).await;
     send(&mut client, "go").await;
     assert_reset(&mut client).await;
-    eventually("it counts against the generation", || proxy.status()[0].tally.resets == 1).await;
+    eventually("the reset is counted", || proxy.status()[0].tally.resets == 1).await;
 }
 
 #[tokio::test]
@@ -68,8 +68,8 @@ async fn a_reset_by_the_client_is_propagated_to_the_origin_even_after_a_half_clo
                 receive(&mut stream, 2).await;
                 let mut end = read_to_end(&mut stream).await;
                 if half_closed {
-                    assert!(end.is_ok(), "the end of the client comes first");
-                    // Reading has ended for good; only writing can tell.
+                    assert!(end.is_ok(), "the client's FIN arrives first");
+                    // After EOF, only a write can detect the reset.
                     while stream.write_all(b"x").await.is_ok() {
                         tokio::time::sleep(Duration::from_millis(5)).await;
                     }
@@ -85,13 +85,13 @@ async fn a_reset_by_the_client_is_propagated_to_the_origin_even_after_a_half_clo
         if half_closed {
             client.shutdown().await.unwrap();
         }
-        // The bytes must be through before the reset, which would overtake them.
-        eventually("the session is there", || origin.accepted() == 1).await;
+        // The data must arrive before the reset, which would otherwise overtake it.
+        eventually("the session is open", || origin.accepted() == 1).await;
         tokio::time::sleep(Duration::from_millis(50)).await;
         reset(client);
         assert_eq!(rx.recv().await.unwrap(), Err(std::io::ErrorKind::ConnectionReset));
         eventually("the session ended", || proxy.status()[0].pins == 0).await;
-        assert_eq!(proxy.status()[0].tally.resets, 0, "the generation is not to blame");
+        assert_eq!(proxy.status()[0].tally.resets, 0, "a client reset does not count against the generation");
     }
 }
 
@@ -101,7 +101,7 @@ async fn a_half_closed_idle_session_ends_when_its_client_resets() {
     let (proxy, listen) = serve_targets(Tcp, &[origin.address]).await;
     let mut client = connect(listen).await;
     client.shutdown().await.unwrap();
-    eventually("the session is there", || origin.accepted() == 1 && proxy.status()[0].pins == 1).await;
+    eventually("the session is open", || origin.accepted() == 1 && proxy.status()[0].pins == 1).await;
     tokio::time::sleep(Duration::from_millis(50)).await;
     reset(client);
     eventually("the session ended", || proxy.status()[0].pins == 0).await;
@@ -126,7 +126,7 @@ async fn a_client_is_reset_when_no_endpoint_can_be_reached() {
     let (proxy, listen) = serve_targets(Tcp, &[free_addr(), free_addr()]).await;
     assert_reset_at(listen).await;
     eventually("nothing is pinned", || proxy.status()[0].pins == 0).await;
-    eventually("nothing is counted", || proxy.connections() == 0).await;
+    eventually("no connection is open", || proxy.connections() == 0).await;
 }
 
 #[tokio::test]
@@ -145,7 +145,7 @@ async fn an_idle_session_is_reset_after_the_idle_timeout() {
     }
     assert_reset(&mut client).await;
     let elapsed = start.elapsed();
-    assert!(elapsed > Duration::from_millis(850), "traffic must extend its life: {elapsed:?}");
+    assert!(elapsed > Duration::from_millis(850), "traffic must restart the idle timer: {elapsed:?}");
 }
 
 #[tokio::test]
@@ -166,13 +166,13 @@ async fn a_slow_reader_applies_backpressure_instead_of_filling_memory() {
     .await;
     let (_proxy, listen) = serve_targets(Tcp, &[origin.address]).await;
     let client = connect(listen).await;
-    // The number is steady when nothing was sent for a while: then only the kernel's buffers hold anything.
+    // The count stops growing when the origin is blocked. At that point only the kernel's buffers hold data.
     let mut before = usize::MAX;
     while before != *rx.borrow() {
         before = *rx.borrow();
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
-    assert!(before < 64 * 1024 * 1024, "{before} bytes of 256 MiB were taken from the origin");
+    assert!(before < 64 * 1024 * 1024, "{before} bytes of 256 MiB were read from the origin");
     drop(client);
 }
 
@@ -189,7 +189,7 @@ async fn a_connection_over_the_limit_is_rejected_until_another_one_closes() {
     }
     assert_reset_at(listen).await;
     drop(one);
-    eventually("the place is free", || proxy.connections() == 1).await;
+    eventually("one connection is closed", || proxy.connections() == 1).await;
     let mut three = connect(listen).await;
     send(&mut three, "x").await;
     assert_eq!(receive(&mut three, 1).await, b"x");
@@ -199,7 +199,7 @@ async fn a_connection_over_the_limit_is_rejected_until_another_one_closes() {
 async fn sessions_to_an_unhealthy_target_are_closed_only_if_configured() {
     for closes_sessions in [true, false] {
         let origin = Origin::echo().await;
-        // A database that says elsewhere whether it is well, and hangs with its connections open.
+        // Simulates a database that reports its health on a separate port, and hangs with its connections open.
         let health = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let proxy = proxy();
         let (mut config, listen) = app(Tcp, &[origin.address]);
@@ -216,7 +216,7 @@ async fn sessions_to_an_unhealthy_target_are_closed_only_if_configured() {
         let is_up = |expected: bool| {
             proxy.status()[0].targets[0].endpoints.iter().all(|one| one.available == Some(expected))
         };
-        eventually("it is up", || is_up(true)).await;
+        eventually("the endpoint is healthy", || is_up(true)).await;
         let mut client = connect(listen).await;
         send(&mut client, "one").await;
         assert_eq!(receive(&mut client, 3).await, b"one");
@@ -225,8 +225,8 @@ async fn sessions_to_an_unhealthy_target_are_closed_only_if_configured() {
             assert_reset(&mut client).await;
             eventually("the session ended", || proxy.status()[0].pins == 0).await;
         }
-        eventually("it is down", || is_up(false)).await;
-        // Below the panic threshold this target is used all the same, and its new sessions are left alone.
+        eventually("the endpoint is unhealthy", || is_up(false)).await;
+        // Below the panic threshold the unhealthy target is still used, and its new sessions are not closed.
         let mut later = connect(listen).await;
         for client in if closes_sessions { vec![&mut later] } else { vec![&mut client, &mut later] } {
             send(client, "two").await;

@@ -1,4 +1,4 @@
-//! Certificates, and clients that speak TLS, for tests.
+//! TLS fixtures: a test CA, certificates and clients.
 
 use std::{io, net::SocketAddr, path::PathBuf, sync::Arc};
 
@@ -15,7 +15,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, client::TlsStream};
 
 use crate::support::{TIMEOUT, connect};
 
-/// An authority, and a directory of what it has issued: `NAME.pem` and `NAME.key`.
+/// A test CA, and a directory with the certificates that it has issued: `NAME.pem` and `NAME.key`.
 pub(crate) struct TestCa {
     issuer: CertifiedIssuer<'static, KeyPair>,
     pub(crate) directory: TempDir,
@@ -25,13 +25,13 @@ impl TestCa {
     pub(crate) fn new() -> TestCa {
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        // Some clients take a certificate for self-signed if its issuer has the same name.
+        // Some clients treat a certificate as self-signed if its issuer has the same name.
         params.distinguished_name.push(DnType::CommonName, "authority of the tests");
         let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
         TestCa { issuer, directory: TempDir::new().unwrap() }
     }
 
-    /// A CA that this one has signed.
+    /// Creates an intermediate CA signed by this CA.
     pub(crate) fn intermediate(&self, name: &str) -> TestCa {
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -53,7 +53,7 @@ impl TestCa {
     pub(crate) fn issue_with(&self, file: &str, params: &CertificateParams) -> CertificateDer<'static> {
         let key = KeyPair::generate().unwrap();
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
-        // The key first and both by renaming, as a careful operator does.
+        // Write the key first and replace both files atomically, as a careful operator would.
         for (extension, content) in [("key", key.serialize_pem()), ("pem", certificate.pem())] {
             let temp_path = self.directory.path().join("fresh");
             std::fs::write(&temp_path, content).unwrap();
@@ -86,7 +86,7 @@ impl TestCa {
         CertificateSource::Named { directory: self.directory.path().to_owned(), name: name.to_owned() }
     }
 
-    /// The authority's own certificate as a file, outside of the directory.
+    /// Writes the CA certificate to a file outside the directory of issued certificates.
     pub(crate) fn root_file(&self) -> (TempDir, PathBuf) {
         let directory = TempDir::new().unwrap();
         let path = directory.path().join("ca.pem");
@@ -94,7 +94,7 @@ impl TestCa {
         (directory, path)
     }
 
-    /// Settings of a listener that shows these certificates.
+    /// TLS settings for a listener that presents the named certificates.
     pub(crate) fn tls(&self, names: &[&str]) -> TlsConfig {
         TlsConfig {
             certificates: names.iter().map(|name| self.named(name)).collect(),
@@ -102,12 +102,12 @@ impl TestCa {
         }
     }
 
-    /// The TLS side of a server that shows this certificate.
+    /// A TLS acceptor that presents the named certificate.
     pub(crate) fn acceptor(&self, name: &str) -> TlsAcceptor {
         self.acceptor_with(name, &[])
     }
 
-    /// The TLS side of a server that shows this certificate and agrees on one of these protocols.
+    /// A TLS acceptor that presents the named certificate and negotiates one of the `alpn` protocols.
     pub(crate) fn acceptor_with(&self, name: &str, alpn: &[&str]) -> TlsAcceptor {
         let (chain, key) = self.identity(name);
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -130,7 +130,7 @@ impl TestCa {
     }
 }
 
-/// Settings of a TLS client: what it offers and whom it trusts.
+/// TLS client settings: trusted roots, protocol versions, ALPN and an optional client certificate.
 pub(crate) struct Client {
     roots: RootCertStore,
     versions: &'static [&'static SupportedProtocolVersion],
@@ -149,7 +149,7 @@ impl Client {
         self
     }
 
-    /// Shows a certificate that `authority` has issued.
+    /// Presents the client certificate `name`, issued by `ca`.
     pub(crate) fn with_client_cert(mut self, ca: &TestCa, name: &str) -> Client {
         self.identity = Some(ca.identity(name));
         self
@@ -200,7 +200,7 @@ pub(crate) fn version(stream: &TlsStream<TcpStream>) -> ProtocolVersion {
     session(stream).protocol_version().unwrap()
 }
 
-/// The protocol that client and server have agreed on (ALPN).
+/// The negotiated ALPN protocol.
 pub(crate) fn alpn(stream: &TlsStream<TcpStream>) -> String {
     String::from_utf8(session(stream).alpn_protocol().unwrap_or_default().to_vec()).unwrap()
 }

@@ -1,4 +1,4 @@
-//! Ports and generations: what a shift changes, and what it leaves alone.
+//! Shifting traffic between generations, and its effect on ports and connections.
 
 use std::{
     io::ErrorKind,
@@ -21,7 +21,7 @@ use tokio::{net::TcpStream, task::JoinSet, time::Instant};
 
 use crate::support::*;
 
-/// The same app with other targets.
+/// The next generation of `app`, with different targets.
 fn next_generation(app: &AppConfig, targets: &[SocketAddr]) -> AppConfig {
     let mut next = app.clone();
     next.generation += 1;
@@ -57,7 +57,7 @@ async fn an_open_connection_uses_the_new_generation_after_a_shift_and_the_old_on
     assert_eq!(phases(&proxy), [(1, Phase::Serving)]);
 }
 
-/// Connects as a client with an address of its own: every address of 127.0.0.0/8 is this machine.
+/// Connects from a source address specific to `client`. All of 127.0.0.0/8 is loopback.
 async fn connect_as(client: u8, listen: SocketAddr) -> TcpStream {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind(SocketAddr::from(([127, 0, 1, client], 0))).unwrap();
@@ -82,20 +82,24 @@ async fn a_split_between_two_generations_only_moves_clients_to_the_newer_one() {
         proxy.share("web", 2, percent, 1).unwrap();
         assert_eq!(shares(&proxy), [100 - percent, percent]);
         assert_eq!(phases(&proxy), [(1, Phase::Serving), (2, Phase::Serving)]);
-        // Connections that were there before the shift take part in it.
+        // Connections opened before the shift are shifted too.
         let mut moved = Vec::new();
         for (client, stream) in clients.iter_mut().enumerate() {
             let is_new = get(stream, "/").await.1 == "two";
             assert!(is_new || !before[client], "client {client} moved back at {percent} %");
             moved.push(is_new);
             let mut again = connect_as(u8::try_from(client).unwrap(), listen).await;
-            assert_eq!(get(&mut again, "/").await.1 == "two", is_new, "client {client} is on both sides");
+            assert_eq!(
+                get(&mut again, "/").await.1 == "two",
+                is_new,
+                "client {client} reaches both generations"
+            );
         }
         let share = moved.iter().filter(|is_new| **is_new).count() * 100 / clients.len();
         assert!(share.abs_diff(percent.into()) < 10, "{share} % instead of {percent} %");
         before = moved;
     }
-    // The newer generation goes, and the other one has all clients at once.
+    // When the newer generation drains, the older one gets all clients immediately.
     proxy.drain("web", 2).unwrap();
     assert_eq!(shares(&proxy), [100, 0]);
     for stream in &mut clients {
@@ -184,7 +188,7 @@ async fn two_hundred_shifts_lose_no_connection() {
             current = next_generation(&current, &[if shift % 2 == 0 { two.address } else { one.address }]);
             serve(&proxy, &current).await;
             proxy.remove("web", current.generation - 1, None).unwrap();
-            eventually("connections go on", || done.load(SeqCst) > before + 2).await;
+            eventually("clients make progress", || done.load(SeqCst) > before + 2).await;
         }
         stop.store(true, SeqCst);
         while let Some(client) = clients.join_next().await {
@@ -273,7 +277,7 @@ async fn a_shift_closes_only_the_ports_its_generation_does_not_have() {
         assert!(Instant::now() < deadline, "the dropped port never closed");
     }
     assert_eq!(read_to_end(&mut connect(keep_alive).await).await.unwrap(), b"hi");
-    // Taking the first one back brings its port back.
+    // Rolling back to the first generation reopens its port.
     proxy.serve("web", 1).unwrap();
     assert_eq!(read_to_end(&mut connect(dropped).await).await.unwrap(), b"hi");
 }
@@ -298,8 +302,8 @@ async fn a_port_in_use_fails_prepare_and_the_other_ports_are_released() {
 async fn an_invalid_config_is_rejected_before_any_port_is_bound() {
     type Change = fn(&mut AppConfig);
     for (change, want) in [
-        ((|app| app.ports.push(app.ports[0].clone())) as Change, "named twice"),
-        (|app| app.ports[0].port = 0, "not a port"),
+        ((|app| app.ports.push(app.ports[0].clone())) as Change, "listed twice"),
+        (|app| app.ports[0].port = 0, "cannot listen on port 0"),
         (|app| app.pools.get_mut("default").unwrap().balance.strategy = "dice".into(), "`dice`"),
         (|app| app.pools.clear(), "needs the pool"),
     ] {
@@ -336,7 +340,7 @@ async fn a_dead_listener_is_restarted_without_affecting_sessions() {
     send(&mut session, "a").await;
     receive(&mut session, 1).await;
     proxy.fail_listener(LOCALHOST, listen.port(), 0);
-    eventually("it was noticed", || proxy.listener_restarts() == 1).await;
+    eventually("the listener is restarted", || proxy.listener_restarts() == 1).await;
     send(&mut session, "b").await;
     assert_eq!(receive(&mut session, 1).await, b"b");
     let mut fresh = connect(listen).await;
@@ -479,7 +483,7 @@ async fn a_shutdown_completes_in_flight_requests_and_aborts_remaining_sessions()
     let mut session = open_session(Tcp, raw_listen).await;
     eventually("the request is at the origin", || origin.accepted() == 1).await;
     let mut stopping = JoinSet::new();
-    // These 3 s are longer than a client that a closing port turned away waits before it tries again.
+    // 3 s is longer than the SYN retransmission delay of a client whose SYN the closing port dropped.
     stopping.spawn(proxy.clone().shutdown(Duration::from_secs(3)));
     let deadline = Instant::now() + TIMEOUT;
     while !is_refused(listen).await {
@@ -511,7 +515,7 @@ async fn a_port_moves_from_the_wildcard_address_to_a_specific_one_and_back() {
         proxy.prepare(app.clone()).await.unwrap();
         proxy.serve("web", generation).unwrap();
         proxy.remove("web", generation - 1, None).unwrap();
-        // At every moment one generation answers.
+        // One of the generations responds at all times.
         let is_gone = || !proxy.status().iter().any(|status| status.generation == generation - 1);
         while !is_gone() {
             assert_eq!(get(&mut connect(listen).await, "/").await.1, "one");

@@ -20,7 +20,7 @@ use crate::support::*;
 
 const ANY: &str = "127.0.0.1:0";
 
-/// A target that answers each datagram with its own name and what it got. It counts its clients by their addresses.
+/// A target that responds to each datagram with its name followed by the payload. It counts clients by source address.
 struct Target {
     address: SocketAddr,
     clients: Arc<Mutex<BTreeSet<SocketAddr>>>,
@@ -59,7 +59,8 @@ impl Target {
     }
 }
 
-/// An app on a free port in front of `targets`, not checked. `answers` = 0: each client has one session.
+/// A UDP app on a free port in front of `targets`, without health checks. With `responses` = 0, each client has one
+/// session.
 fn udp(targets: &[SocketAddr], responses: u32) -> (AppConfig, SocketAddr) {
     let (mut app, listen) = app(Protocol::Udp, targets);
     app.ports[0].answers = responses;
@@ -79,7 +80,7 @@ async fn round_trip(client: &UdpSocket, request: &str) -> String {
 
 async fn recv_response(client: &UdpSocket) -> String {
     let mut response = vec![0; 65_536];
-    let length = timeout(TIMEOUT, client.recv(&mut response)).await.expect("an answer in time").unwrap();
+    let length = timeout(TIMEOUT, client.recv(&mut response)).await.expect("a response in time").unwrap();
     String::from_utf8(response[..length].to_vec()).unwrap()
 }
 
@@ -92,7 +93,7 @@ async fn a_client_has_one_session_until_the_idle_timeout() {
     serve(&proxy, &app).await;
     let one = client(listen).await;
     assert_eq!(round_trip(&one, "1").await, "a:1");
-    assert_eq!(round_trip(&one, "").await, "a:", "an empty datagram is one, too");
+    assert_eq!(round_trip(&one, "").await, "a:", "an empty datagram is forwarded too");
     assert_eq!(round_trip(&one, &"x".repeat(20_000)).await.len(), 20_002);
     assert_eq!((target.clients(), proxy.connections()), (1, 1));
     assert_eq!(round_trip(&client(listen).await, "2").await, "a:2");
@@ -119,7 +120,7 @@ async fn a_session_ends_with_its_last_response_and_the_next_request_is_balanced_
     }
     assert_eq!((a.received.load(SeqCst), b.received.load(SeqCst)), (10, 10));
     assert_eq!(proxy.status()[0].tally.requests, 20);
-    // The sockets are kept for a moment, so that a client that goes on asking needs no new ones.
+    // Upstream sockets are kept briefly, so that further requests of a client reuse them.
     assert!(a.clients() + b.clients() <= 4, "{} {}", a.clients(), b.clients());
 }
 
@@ -163,7 +164,7 @@ async fn the_session_ends_if_every_target_refuses() {
     let proxy = proxy();
     serve(&proxy, &app).await;
     client(listen).await.send(b"?").await.unwrap();
-    eventually("it found no target", || proxy.status()[0].tally.unreached == 1).await;
+    eventually("the session is counted as unreached", || proxy.status()[0].tally.unreached == 1).await;
     assert_eq!(proxy.connections(), 0);
 }
 
@@ -184,20 +185,20 @@ async fn a_target_that_refuses_fails_its_udp_health_check() {
             proxy.status()[0].targets.iter().flat_map(|target| target.endpoints.clone()).collect::<Vec<_>>();
         endpoints.iter().map(|endpoint| endpoint.available).collect::<Vec<_>>() == [Some(false), Some(true)]
     };
-    eventually("the check has found it", is_unhealthy).await;
+    eventually("the health check marks the target down", is_unhealthy).await;
     for _ in 0..9 {
         assert_eq!(round_trip(&client(listen).await, "1").await, "here:1");
     }
 }
 
-/// A client that goes on asking, one question after the other, and remembers who has answered.
+/// Sends requests one after another until `stop` is set, and returns the name of the target behind each response.
 async fn run_client(to: SocketAddr, stop: Arc<AtomicBool>) -> Vec<String> {
     let client = client(to).await;
     let mut responses = Vec::new();
     while !stop.load(SeqCst) {
         let request = format!(":{}", responses.len());
         let response = round_trip(&client, &request).await;
-        responses.push(response.strip_suffix(&request).expect("the answer to this question").to_owned());
+        responses.push(response.strip_suffix(&request).expect("the response matches the request").to_owned());
     }
     responses
 }
@@ -219,13 +220,13 @@ async fn a_shift_loses_no_datagram_and_applies_to_requests_immediately() {
         let next = AppConfig { generation, pools, ..first.clone() };
         serve(&proxy, &next).await;
         let before = target.received.load(SeqCst);
-        eventually("it is asked", || target.received.load(SeqCst) > before + 8).await;
+        eventually("the new target receives requests", || target.received.load(SeqCst) > before + 8).await;
         proxy.remove("web", generation - 1, Some(TIMEOUT)).unwrap();
     }
     stop.store(true, SeqCst);
-    // Every question had its answer, or its client would have waited in vain.
+    // Every request got a response; otherwise its client would have timed out.
     for responses in clients.join_all().await {
-        assert!(responses.windows(2).any(|two| two[0] != two[1]), "the client has moved");
+        assert!(responses.windows(2).any(|two| two[0] != two[1]), "the client reached both targets");
     }
     eventually("every session has ended", || proxy.connections() == 0).await;
     assert!(proxy.status().iter().all(|status| status.tally.unreached == 0));
@@ -245,7 +246,7 @@ async fn a_session_stays_on_its_generation_until_it_is_aborted() {
     assert_eq!(round_trip(&client(listen).await, "3").await, "new:3");
     proxy.remove("web", 1, Some(Duration::from_millis(300))).unwrap();
     assert_eq!(round_trip(&early, "4").await, "old:4");
-    eventually("the old session was cut", || proxy.connections() == 1).await;
+    eventually("the old session is aborted", || proxy.connections() == 1).await;
     assert_eq!(round_trip(&early, "5").await, "new:5");
 }
 
@@ -262,12 +263,12 @@ async fn a_closing_port_serves_existing_sessions_and_accepts_no_new_ones() {
         let state = proxy.status()[0].ports.first().map(|port| port.state);
         state == Some(PortState::Closing { left: Duration::ZERO })
     };
-    eventually("the port takes nobody any more", is_past_horizon).await;
-    // The workers are told a moment later.
+    eventually("the port accepts no new sessions", is_past_horizon).await;
+    // The workers are notified slightly later.
     let late = client(listen).await;
     let is_refused =
         async { while timeout(Duration::from_millis(100), round_trip(&late, "2")).await.is_ok() {} };
-    // A session that has begun in that moment is one that the port has.
+    // A session that started in that interval counts as an existing session.
     let _timed_out = timeout(Duration::from_secs(1), is_refused).await;
     let rejected = client(listen).await;
     rejected.send(b"3").await.unwrap();
@@ -325,11 +326,11 @@ async fn the_limits_and_the_access_list_of_an_app_apply_to_udp_sessions() {
     serve(&proxy, &app).await;
     assert_eq!(round_trip(&client(listen).await, "1").await, "a:1");
     client(listen).await.send(b"2").await.unwrap();
-    eventually("the second session was refused", || proxy.status()[0].tally.rejected == 1).await;
+    eventually("the second session is rejected", || proxy.status()[0].tally.rejected == 1).await;
     let access = AccessConfig { deny: vec!["127.0.0.0/8".parse().unwrap()], ..AccessConfig::default() };
     serve(&proxy, &AppConfig { generation: 2, access, ..app }).await;
     client(listen).await.send(b"3").await.unwrap();
-    eventually("the client was refused", || proxy.status()[1].tally.rejected == 1).await;
+    eventually("the client is rejected", || proxy.status()[1].tally.rejected == 1).await;
     assert_eq!(target.received.load(SeqCst), 1);
 }
 
@@ -346,7 +347,7 @@ async fn a_missing_response_is_logged_as_a_target_timeout() {
     serve(&proxy, &app).await;
     client(listen).await.send(b"anybody?").await.unwrap();
     let line = || std::fs::read_to_string(&path).unwrap_or_default();
-    eventually("a line", || line().ends_with('\n')).await;
+    eventually("an access log line is written", || line().ends_with('\n')).await;
     let expected = " client=127.0.0.1 protocol=UDP received=8 sent=0 duration_ms=";
     assert!(line().contains(expected) && line().ends_with(" end=target_timeout\n"), "{}", line());
     assert_eq!(proxy.status()[0].tally.unreached, 1);
@@ -358,11 +359,11 @@ async fn settings_that_udp_does_not_support_are_rejected() {
     let compile_error = |change: fn(&mut AppConfig)| {
         let (mut app, _) = udp(&[free_addr()], 0);
         change(&mut app);
-        proxy.compile(app).err().expect("refused").to_string()
+        proxy.compile(app).err().expect("the config is rejected").to_string()
     };
     let hosts = compile_error(|app| app.ports[0].hosts = vec!["a.test".to_owned()]);
-    assert!(hosts.ends_with("is UDP: it has no TLS, no hosts and no redirects"), "{hosts}");
+    assert!(hosts.ends_with("is UDP, which does not support TLS, hosts or redirects"), "{hosts}");
     let file =
         compile_error(|app| app.pools.get_mut("default").unwrap().targets[0].address = "unix:/a".to_owned());
-    assert_eq!(file, "pool `default`: unix:/a is a socket file, which UDP does not reach");
+    assert_eq!(file, "pool `default`: unix:/a is a Unix socket, which is not supported for UDP");
 }

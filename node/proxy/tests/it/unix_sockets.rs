@@ -1,4 +1,4 @@
-//! Targets that are socket files of this machine.
+//! Targets that are Unix sockets.
 
 use std::{
     path::{Path, PathBuf},
@@ -33,7 +33,7 @@ use crate::{
     tls_support::TestCa,
 };
 
-/// An origin that listens at a socket file. The file is removed when this is dropped.
+/// An origin that listens on a Unix socket. The socket file is removed on drop.
 struct UnixOrigin {
     accepted: Arc<AtomicUsize>,
     path: PathBuf,
@@ -64,12 +64,12 @@ impl UnixOrigin {
         UnixOrigin { accepted, path: path.to_owned(), _tasks: tasks }
     }
 
-    /// An origin that sends back what it gets, and ends a connection when the client does.
+    /// An origin that echoes what it receives, and closes a connection when the client does.
     fn echo(path: &Path) -> UnixOrigin {
         Self::new(path, |stream| Box::pin(echo(stream)))
     }
 
-    /// An origin that answers each request with the request's own head and then `body`.
+    /// An origin that responds to each request with the request itself, followed by `body`.
     fn http(path: &Path, body: Vec<u8>) -> UnixOrigin {
         Self::new(path, move |stream| {
             let body = body.clone();
@@ -79,20 +79,20 @@ impl UnixOrigin {
         })
     }
 
-    /// An origin as [`Self::http`], but inside TLS.
+    /// Like [`Self::http`], but over TLS.
     fn https(path: &Path, acceptor: TlsAcceptor, body: Vec<u8>) -> UnixOrigin {
         Self::new(path, move |stream| {
             let (acceptor, body) = (acceptor.clone(), body.clone());
             Box::pin(async move {
-                // A client that does not trust the certificate ends the handshake.
+                // A client that does not trust the certificate aborts the handshake.
                 let Ok(stream) = acceptor.accept(stream).await else { return };
                 echo_requests(stream, &body).await;
             })
         })
     }
 
-    /// An origin that speaks HTTP/2 only, inside TLS if there is an `acceptor`. It says in `x-path` what it was asked
-    /// for, sends the body back as it comes, and ends with a trailer.
+    /// An HTTP/2-only origin, over TLS if there is an `acceptor`. It returns the request path in `x-path`, streams the
+    /// request body back, and ends with a trailer.
     fn http2(path: &Path, acceptor: Option<TlsAcceptor>) -> UnixOrigin {
         Self::new(path, move |stream| {
             let acceptor = acceptor.clone();
@@ -164,7 +164,7 @@ async fn read_request_head<S: AsyncRead + Unpin>(stream: &mut BufReader<S>) -> O
     Some(String::from_utf8(head).unwrap())
 }
 
-/// A directory, and a path in it where nothing is.
+/// Returns a temporary directory and an unused socket path in it.
 fn temp_socket_path() -> (TempDir, PathBuf) {
     let directory = TempDir::new().unwrap();
     let path = directory.path().join("app.sock");
@@ -190,7 +190,7 @@ async fn data_flows_in_both_directions_and_half_close_works() {
     let (config, listen) = unix_socket_app(Tcp, &path);
     serve(&proxy, &config).await;
     let mut client = connect(listen).await;
-    // Several writes: TCP has an option about the second one, which a file has not.
+    // Several writes, because the second one involves a TCP option that Unix sockets do not have.
     for word in ["one", "two", "six"] {
         send(&mut client, word).await;
         assert_eq!(receive(&mut client, 3).await, word.as_bytes());
@@ -253,7 +253,7 @@ async fn bulk_data_arrives_intact_in_both_directions_at_once() {
         write.shutdown().await.unwrap();
     };
     let ((), n) = tokio::join!(writing, timeout(TIMEOUT * 3, read.read_to_end(&mut received)));
-    n.expect("an end in time").unwrap();
+    n.expect("timed out waiting for the close").unwrap();
     assert_same(&received, &down, "down");
     assert_same(&receiver.recv().await.unwrap(), &up, "up");
 }
@@ -262,7 +262,7 @@ async fn bulk_data_arrives_intact_in_both_directions_at_once() {
 async fn an_aborted_unix_socket_connection_resets_the_client() {
     let (_directory, path) = temp_socket_path();
     let _origin = UnixOrigin::new(&path, |mut stream| {
-        // The connection ends with something left to read, as when a process is killed.
+        // The connection closes with unread data, as when a process is killed.
         Box::pin(async move {
             let _first = stream.read_u8().await.unwrap();
         })
@@ -273,13 +273,13 @@ async fn an_aborted_unix_socket_connection_resets_the_client() {
     let mut client = connect(listen).await;
     send(&mut client, "go").await;
     assert_reset(&mut client).await;
-    eventually("it counts against the generation", || proxy.status()[0].tally.resets == 1).await;
+    eventually("the reset is counted for the generation", || proxy.status()[0].tally.resets == 1).await;
 }
 
 #[tokio::test]
 async fn requests_reuse_a_connection_and_bodies_of_every_size_arrive() {
     let (_directory, path) = temp_socket_path();
-    // Large enough to be moved inside the kernel.
+    // Large enough to be spliced.
     let body = random_bytes(3 << 20, 13);
     let origin = UnixOrigin::http(&path, body.clone());
     // One worker, so that there is one pool.
@@ -304,7 +304,7 @@ async fn requests_reuse_a_connection_and_bodies_of_every_size_arrive() {
     let mut client = connect(listen).await;
     send(&mut client, "GET /b HTTP/1.1\r\nhost: shop.test\r\n\r\n").await;
     assert_eq!(status(&read_head(&mut client).await.unwrap()), 200);
-    assert_eq!(origin.accepted(), 1, "four requests of two clients");
+    assert_eq!(origin.accepted(), 1, "four requests from two clients share one connection");
 }
 
 #[tokio::test]
@@ -316,29 +316,24 @@ async fn the_certificate_of_a_unix_socket_target_is_verified() {
     let (_directory, path) = temp_socket_path();
     let origin = UnixOrigin::https(&path, authority.acceptor("web"), body.clone());
     let good = UpstreamTls { server_name: Some("web.test".to_owned()), ca, identity: None };
-    const UNVERIFIED: &str = "another name and authority, where any certificate will do";
+    const UNVERIFIED: &str = "wrong name and CA, with verification disabled";
     for (what, protocol, tls, want) in [
-        ("what is agreed on", UpstreamProtocol::Auto, good.clone(), 200),
+        ("negotiated by ALPN", UpstreamProtocol::Auto, good.clone(), 200),
         ("HTTP/1.1", UpstreamProtocol::Http1, good.clone(), 200),
         (
-            "another name",
+            "wrong name",
             UpstreamProtocol::Auto,
             UpstreamTls { server_name: Some("b.test".to_owned()), ..good.clone() },
             502,
         ),
-        (
-            "another authority",
-            UpstreamProtocol::Auto,
-            UpstreamTls { ca: other_ca.clone(), ..good.clone() },
-            502,
-        ),
+        ("wrong CA", UpstreamProtocol::Auto, UpstreamTls { ca: other_ca.clone(), ..good.clone() }, 502),
         (
             UNVERIFIED,
             UpstreamProtocol::Auto,
             UpstreamTls { server_name: Some("b.test".to_owned()), ca: other_ca, identity: None },
             200,
         ),
-        ("no name", UpstreamProtocol::Auto, UpstreamTls { server_name: None, ..good.clone() }, 502),
+        ("no server name", UpstreamProtocol::Auto, UpstreamTls { server_name: None, ..good.clone() }, 502),
     ] {
         let proxy = proxy_with(|config| config.workers = 1);
         let (mut config, listen) = unix_socket_app(Http, &path);
@@ -373,9 +368,9 @@ async fn requests_share_one_http2_connection_to_a_unix_socket() {
     let tls = UpstreamTls { server_name: Some("web.test".to_owned()), ca, identity: None };
     let http2 = || authority.acceptor_with("web", &["h2"]);
     for (what, protocol, acceptor) in [
-        ("in the clear", UpstreamProtocol::Http2, None),
-        ("inside TLS", UpstreamProtocol::Http2, Some(http2())),
-        ("agreed on", UpstreamProtocol::Auto, Some(http2())),
+        ("cleartext", UpstreamProtocol::Http2, None),
+        ("over TLS", UpstreamProtocol::Http2, Some(http2())),
+        ("negotiated by ALPN", UpstreamProtocol::Auto, Some(http2())),
     ] {
         let (_directory, path) = temp_socket_path();
         let is_secure = acceptor.is_some();
@@ -385,7 +380,7 @@ async fn requests_share_one_http2_connection_to_a_unix_socket() {
         let pool = config.pools.get_mut("default").unwrap();
         (pool.protocol, pool.tls) = (protocol, is_secure.then(|| tls.clone()));
         serve(&proxy, &config).await;
-        // The first opens the connection that the others share.
+        // The first request opens the connection that the others share.
         let check_request = async |number: u64, bytes: usize| {
             let (sent, mut client) = (random_bytes(bytes, number), connect(listen).await);
             let head_sent = format!("POST /{number} HTTP/1.1\r\nhost: a\r\ncontent-length: {bytes}\r\n\r\n");
@@ -395,7 +390,7 @@ async fn requests_share_one_http2_connection_to_a_unix_socket() {
                 let mut response = Vec::new();
                 while !response.ends_with(b"0\r\ngrpc-status: 0\r\n\r\n") {
                     let more = timeout(TIMEOUT, read.read_buf(&mut response)).await;
-                    assert_ne!(more.expect("an answer in time").unwrap(), 0, "{what}");
+                    assert_ne!(more.expect("timed out waiting for a response").unwrap(), 0, "{what}");
                 }
                 response
             };
@@ -451,9 +446,9 @@ async fn health_checks_of_a_unix_socket_use_tls_as_requests_do() {
         pool.check = CheckConfig { kind, fall: 1, rise: 1, ..CheckConfig::default() };
         serve(&proxy, &config).await;
         let checked = || proxy.status()[0].targets[0].endpoints[0].clone();
-        eventually("checked", || checked().available == Some(want)).await;
+        eventually("the health check has run", || checked().available == Some(want)).await;
         let error = checked().last_error.unwrap_or_default();
-        assert_eq!(error.starts_with("TLS: its certificate is refused: "), !want, "{error}");
+        assert_eq!(error.starts_with("TLS: certificate verification failed: "), !want, "{error}");
     }
 }
 
@@ -467,8 +462,8 @@ async fn a_target_whose_socket_file_is_missing_is_unreachable() {
     send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
     let (head, body) = read_response(&mut client).await;
     assert_eq!((status(&head), &*body), (502, "no endpoint could be reached\n"));
-    eventually("it counts as an error", || proxy.status()[0].tally.errors == 1).await;
-    // The connection goes on, and so does the target once it is there.
+    eventually("the request is counted as an error", || proxy.status()[0].tally.errors == 1).await;
+    // The client connection stays open, and requests succeed once the socket exists.
     let _origin = UnixOrigin::http(&path, Vec::new());
     assert_eq!(get(&mut client, "/").await.0, 200);
 
@@ -480,12 +475,12 @@ async fn a_target_whose_socket_file_is_missing_is_unreachable() {
     let stats = |app: &str| -> GenerationStats {
         proxy.status().into_iter().find(|status| *status.app == *app).unwrap().tally
     };
-    eventually("it counts as unreached", || stats("bytes").unreached == 1).await;
-    // A file that nobody listens at any more refuses.
+    eventually("the session is counted as unreached", || stats("bytes").unreached == 1).await;
+    // A socket file without a listener refuses connections.
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
     assert!(path.exists());
     assert_reset_at(listen).await;
-    eventually("it counts as unreached", || stats("bytes").unreached == 2).await;
+    eventually("the session is counted as unreached", || stats("bytes").unreached == 2).await;
 }
 
 #[tokio::test]
@@ -499,7 +494,7 @@ async fn health_checks_pass_only_while_the_socket_file_exists() {
         let pool = config.pools.get_mut("default").unwrap();
         pool.check =
             CheckConfig { kind, interval: short_interval, fall: 1, rise: 1, ..CheckConfig::default() };
-        // Otherwise a target that is alone is tried although it fails.
+        // Otherwise panic mode would use the only target although it is unhealthy.
         pool.balance.panic_threshold = 0;
         serve(&proxy, &config).await;
         let endpoint = || proxy.status()[0].targets[0].endpoints[0].clone();
@@ -529,7 +524,7 @@ async fn an_http_health_check_uses_localhost_unless_a_host_is_configured() {
                 let Some(head) = read_request_head(&mut stream).await else { return };
                 let response = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n";
                 stream.get_mut().write_all(response).await.unwrap();
-                // Only the first is looked at.
+                // Only the first request is checked.
                 let _full = sender.try_send(head);
             })
         });
@@ -539,7 +534,8 @@ async fn an_http_health_check_uses_localhost_unless_a_host_is_configured() {
         let kind = CheckKind::Http { path: "/".to_owned(), host, expect: vec![(200, 299)] };
         config.pools.get_mut("default").unwrap().check = CheckConfig { kind, ..CheckConfig::default() };
         serve(&proxy, &config).await;
-        let head = timeout(TIMEOUT, receiver.recv()).await.expect("a check in time").unwrap();
+        let head =
+            timeout(TIMEOUT, receiver.recv()).await.expect("timed out waiting for a health check").unwrap();
         assert_eq!(header_value(&head, "host"), Some(expected));
     }
 }
@@ -551,7 +547,7 @@ async fn a_connect_waits_while_the_backlog_of_a_unix_socket_is_full() {
     socket.bind(&SockAddr::unix(&path).unwrap()).unwrap();
     socket.listen(1).unwrap();
     socket.set_nonblocking(true).unwrap();
-    // Nobody accepts: at some point the kernel takes no more (unix(7), EAGAIN of connect(2)).
+    // Nothing accepts connections, so the backlog fills up (unix(7), EAGAIN of connect(2)).
     let mut waiting = Vec::new();
     loop {
         let client = Socket::new(Domain::UNIX, Type::STREAM, None).unwrap();
@@ -566,7 +562,7 @@ async fn a_connect_waits_while_the_backlog_of_a_unix_socket_is_full() {
     serve(&proxy, &config).await;
     let mut client = connect(listen).await;
     send(&mut client, "hello").await;
-    eventually("the session is there", || proxy.status()[0].pins == 1).await;
+    eventually("the session has started", || proxy.status()[0].pins == 1).await;
     let origin = UnixOrigin::on(
         UnixListener::from_std(std::os::fd::OwnedFd::from(socket).into()).unwrap(),
         &path,

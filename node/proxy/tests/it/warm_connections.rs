@@ -1,4 +1,4 @@
-//! Connections that are there before the first request.
+//! Warm connections: upstream connections that are opened before the first request.
 
 use std::{
     sync::{
@@ -22,11 +22,11 @@ use tokio::{
 
 use crate::{support::*, tls_support::TestCa};
 
-/// An origin that says who of its connections answers, and counts those that are open.
+/// An origin that responds with the number of the connection, and counts its open connections.
 struct CountingOrigin {
     origin: Origin,
     open: Arc<AtomicUsize>,
-    /// Requests for `/wait` are answered when this is true.
+    /// Requests for `/wait` block until this is true.
     release: watch::Sender<bool>,
 }
 
@@ -65,7 +65,7 @@ async fn prepare_warm_app(
     origin: &Origin,
     change: impl FnOnce(&mut AppConfig),
 ) -> (Proxy, std::net::SocketAddr) {
-    // One worker, so that the counts are of one.
+    // Warm connections are per worker, so use only one.
     let proxy = proxy_with(|config| config.workers = 1);
     let (mut config, listen) = app(Http, &[origin.address]);
     config.pools.get_mut("default").unwrap().warm = 3;
@@ -78,16 +78,16 @@ async fn prepare_warm_app(
 async fn warm_connections_open_before_a_generation_serves_and_carry_the_first_requests() {
     let counting = CountingOrigin::start().await;
     let (proxy, listen) = prepare_warm_app(&counting.origin, |_| ()).await;
-    eventually("three are open", || counting.origin.accepted() == 3).await;
+    eventually("three connections are open", || counting.origin.accepted() == 3).await;
     proxy.serve("web", 1).unwrap();
     let mut client = connect(listen).await;
     let (status, number) = get(&mut client, "/").await;
     assert_eq!(status, 200);
-    assert!(number.parse::<usize>().unwrap() < 3, "by connection {number}");
+    assert!(number.parse::<usize>().unwrap() < 3, "served by connection {number}");
     // A connection that is in use is replaced by a new idle one, and no others are opened.
     let mut busy = connect(listen).await;
     send(&mut busy, "GET /wait HTTP/1.1\r\nhost: a\r\n\r\n").await;
-    eventually("one more is open", || counting.origin.accepted() == 4).await;
+    eventually("one more connection is open", || counting.origin.accepted() == 4).await;
     counting.release.send_replace(true);
     assert_eq!(crate::support::status(&read_response(&mut busy).await.0), 200);
     for _ in 0..20 {
@@ -103,12 +103,12 @@ async fn each_worker_keeps_warm_connections_to_each_target() {
     let (mut config, _) = app(Http, &[one.origin.address, other.origin.address]);
     config.pools.get_mut("default").unwrap().warm = 2;
     serve(&proxy, &config).await;
-    eventually("two for each of two workers", || one.open() == 4 && other.open() == 4).await;
+    eventually("each of the two workers has two connections", || one.open() == 4 && other.open() == 4).await;
 }
 
 #[tokio::test]
 async fn closed_or_expired_warm_connections_are_reopened() {
-    // Closes what says nothing for a while, as servers do.
+    // This origin closes idle connections, as real servers do.
     let open = Arc::<AtomicUsize>::default();
     let count = Arc::clone(&open);
     let origin = Origin::new(move |mut stream| {
@@ -122,16 +122,16 @@ async fn closed_or_expired_warm_connections_are_reopened() {
     })
     .await;
     let (_proxy, _) = prepare_warm_app(&origin, |_| ()).await;
-    eventually("three times three were open", || origin.accepted() >= 9).await;
-    eventually("three are open", || open.load(SeqCst) == 3).await;
+    eventually("the connections are reopened twice", || origin.accepted() >= 9).await;
+    eventually("three connections are open", || open.load(SeqCst) == 3).await;
 
     let counting = CountingOrigin::start().await;
     let (_proxy, _) = prepare_warm_app(&counting.origin, |app| {
         app.pools.get_mut("default").unwrap().idle_timeout = Duration::from_millis(1_500);
     })
     .await;
-    eventually("three times three were open", || counting.origin.accepted() >= 9).await;
-    eventually("the old ones are closed", || counting.open() <= 6).await;
+    eventually("the connections are reopened twice", || counting.origin.accepted() >= 9).await;
+    eventually("the expired connections are closed", || counting.open() <= 6).await;
 }
 
 #[tokio::test]
@@ -139,24 +139,24 @@ async fn warm_connections_survive_a_shift_with_the_same_pool_and_close_with_the_
     let counting = CountingOrigin::start().await;
     let (proxy, listen) = prepare_warm_app(&counting.origin, |_| ()).await;
     proxy.serve("web", 1).unwrap();
-    eventually("three are open", || counting.open() == 3).await;
+    eventually("three connections are open", || counting.open() == 3).await;
     let (mut next, _) = app(Http, &[counting.origin.address]);
     (next.generation, next.ports[0].port) = (2, listen.port());
     next.pools.get_mut("default").unwrap().warm = 3;
     serve(&proxy, &next).await;
     proxy.remove("web", 1, None).unwrap();
-    eventually("the first one is gone", || proxy.status().len() == 1).await;
+    eventually("the first generation is removed", || proxy.status().len() == 1).await;
     let mut client = connect(listen).await;
     assert!(get(&mut client, "/").await.1.parse::<usize>().unwrap() < 3);
     drop(client);
     proxy.remove("web", 2, None).unwrap();
-    // The port closes first. After that idle connections are swept away every few seconds.
+    // The port closes first. After that, idle connections are closed by a sweep that runs every few seconds.
     let deadline = tokio::time::Instant::now() + 4 * TIMEOUT;
     while counting.open() > 0 {
-        assert!(tokio::time::Instant::now() < deadline, "{} are still open", counting.open());
+        assert!(tokio::time::Instant::now() < deadline, "{} connections are still open", counting.open());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    // There may be one more than three, if a round of upkeep met the request.
+    // There may be a fourth connection if the pool was refilled during the request.
     assert!(counting.origin.accepted() <= 4);
 }
 
@@ -172,10 +172,10 @@ async fn warm_connections_open_when_the_origin_starts_late() {
     let origin = Origin::on(tokio::net::TcpListener::bind(address).await.unwrap(), |stream| {
         Box::pin(async move { hold(stream).await })
     });
-    eventually("three are open", || origin.accepted() == 3).await;
+    eventually("three connections are open", || origin.accepted() == 3).await;
 }
 
-/// An origin inside TLS that counts finished handshakes, and answers with the number of the connection.
+/// A TLS origin that counts completed handshakes, and responds with the number of the connection.
 async fn tls_origin(ca: &TestCa) -> (Origin, Arc<AtomicUsize>) {
     let finished = Arc::<AtomicUsize>::default();
     let count = Arc::clone(&finished);
@@ -212,14 +212,14 @@ async fn warm_connections_complete_the_tls_handshake_in_advance() {
         pool.tls = Some(UpstreamTls { server_name, ca: ca_file, identity: None });
     })
     .await;
-    // The first connection showed that it cannot be shared, so more are opened.
-    eventually("three are ready", || finished.load(SeqCst) == 3).await;
+    // The first connection did not negotiate HTTP/2, so more are opened.
+    eventually("three handshakes are complete", || finished.load(SeqCst) == 3).await;
     proxy.serve("web", 1).unwrap();
     let mut client = connect(listen).await;
     let (status, number) = get(&mut client, "/").await;
     assert_eq!(status, 200);
-    assert!(number.parse::<usize>().unwrap() < 3, "by connection {number}");
-    assert!(origin.accepted() <= 4, "one more if a round of upkeep met the request");
+    assert!(number.parse::<usize>().unwrap() < 3, "served by connection {number}");
+    assert!(origin.accepted() <= 4, "at most one more, if the pool was refilled during the request");
 }
 
 #[tokio::test]
@@ -242,9 +242,9 @@ async fn http2_keeps_one_warm_connection_past_the_idle_timeout() {
         pool.idle_timeout = Duration::from_millis(100);
     })
     .await;
-    eventually("one is open", || relay.accepted() == 1).await;
+    eventually("one connection is open", || relay.accepted() == 1).await;
     proxy.serve("web", 1).unwrap();
-    // Several sweeps later it is still the same.
+    // The same connection is still open several sweeps later.
     tokio::time::sleep(Duration::from_millis(1_600)).await;
     let mut client = connect(listen).await;
     for _ in 0..3 {
@@ -259,5 +259,5 @@ async fn warm_connections_are_rejected_for_tcp_ports() {
     let (mut config, _) = app(Tcp, &[free_addr()]);
     config.pools.get_mut("default").unwrap().warm = 1;
     let error = proxy.prepare(config).await.unwrap_err().to_string();
-    assert!(error.contains("connections are opened ahead for HTTP ports"), "{error}");
+    assert!(error.contains("warm connections require an HTTP port"), "{error}");
 }

@@ -1,4 +1,4 @@
-//! Parses JSON with serde_json, whose raw values are slices of the text and so show their place.
+//! Parses JSON with serde_json. Its raw values are slices of the source text, which gives their spans.
 
 use std::{fmt, ops::Range};
 
@@ -57,7 +57,7 @@ fn entries(
     for (key, value) in pairs {
         let (key, key_span) = match key {
             Key::Borrowed(key) => (key.to_owned(), range_of(text, key)),
-            // A key with escapes is a copy of the text, so the table is the closest known place.
+            // A key with escapes is not a slice of the source text, so the table's span is the closest one known.
             Key::Owned(key) => (key, table.clone()),
         };
         entries.push(Entry { key, key_span, value: node(text, value.get(), depth + 1)? });
@@ -68,7 +68,7 @@ fn entries(
     }
 }
 
-/// Returns the place of `part`, which must be a slice of `text`.
+/// Returns the byte range of `part`, which must be a slice of `text`.
 fn range_of(text: &str, part: &str) -> Range<usize> {
     let start = part.as_ptr().addr() - text.as_ptr().addr();
     start..start + part.len()

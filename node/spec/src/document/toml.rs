@@ -7,8 +7,8 @@ use toml::{
 
 use super::{Entry, Format, Node, SyntaxError, Value};
 
-/// Largest number of errors that get advice. Advice costs time, because it looks at the text around an error, and more
-/// of it helps nobody.
+/// Maximum number of errors that get a hint. A hint is expensive, because it scans the text around the error, and more
+/// hints would not help.
 const MAX_ERRORS_WITH_HINTS: usize = 100;
 
 pub(super) fn parse(text: &str) -> Result<Node, Vec<SyntaxError>> {
@@ -49,7 +49,7 @@ fn node(value: &Spanned<DeValue<'_>>, errors: &mut Vec<SyntaxError>) -> Node {
         DeValue::Integer(number) => match i64::from_str_radix(number.as_str(), number.radix()) {
             Ok(number) => Value::Integer(number),
             Err(_) => {
-                let message = format!("`{number}` is too large a number");
+                let message = format!("number `{number}` is too large");
                 errors.push(SyntaxError { message, help: None, span: span.clone() });
                 Value::Null
             }

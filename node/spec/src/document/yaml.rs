@@ -1,6 +1,6 @@
 //! Parses YAML 1.2 from the events of its parser: a single document, without anchors and tags.
 //!
-//! Aliases are refused: a few lines of aliases to aliases can expand to gigabytes, and a spec needs none.
+//! Aliases are rejected: a few lines of nested aliases can expand to gigabytes, and a spec does not need them.
 
 use std::ops::Range;
 
@@ -31,13 +31,12 @@ pub(super) fn parse(text: &str) -> Result<Node, SyntaxError> {
             | Event::MappingStart(_, _, Some(_)) => {
                 return Err(syntax_error(
                     "tags (`!`) are not supported",
-                    "write the value alone, in quotes where it is a text",
+                    "remove the tag, and quote the value if it is a string",
                     span,
                 ));
             }
             Event::Alias(_) => {
-                let help =
-                    "write the value out; a text that begins with `*` stands in quotes: \"*.example.com\"";
+                let help = "repeat the value instead; a string that begins with `*` must be quoted: \"*.example.com\"";
                 return Err(syntax_error("aliases (`*`) are not supported", help, span));
             }
             Event::SequenceStart(..) | Event::MappingStart(..) if open.len() >= MAX_DEPTH => {
@@ -69,11 +68,10 @@ pub(super) fn parse(text: &str) -> Result<Node, SyntaxError> {
             _ => continue,
         };
         match open.last_mut() {
-            // There may be nothing between two `---`.
+            // Empty documents between two `---` are ignored.
             None if completed.is_null() => {}
             None if root.is_some() => {
-                let help =
-                    "write all apps into one list below one `app:`, or each document into a file of its own";
+                let help = "put all apps in a single `app:` list, or move each document to its own file";
                 return Err(syntax_error("more than one document in the file", help, completed.span));
             }
             None => root = Some(completed),
@@ -94,7 +92,7 @@ pub(super) fn parse(text: &str) -> Result<Node, SyntaxError> {
 fn key(node: Node) -> Result<(String, Range<usize>), SyntaxError> {
     match node.value {
         Value::Plain(key) | Value::Text(key) => Ok((key, node.span)),
-        _ => Err(syntax_error("a key must be text", "write `key: value`", node.span)),
+        _ => Err(syntax_error("a key must be a string", "write `key: value`", node.span)),
     }
 }
 
@@ -104,7 +102,7 @@ fn syntax_error(message: &str, help: &str, span: Range<usize>) -> SyntaxError {
 
 fn range(text: &str, span: &Span) -> Range<usize> {
     let (start, end) = (offset(text, &span.start), offset(text, &span.end));
-    // The end of a block is where the next one begins, and the space between should not be underlined.
+    // A block ends where the next one begins, but the whitespace between them should not be underlined.
     let end = start + text[start..end.max(start)].trim_end().len();
     start..end
 }

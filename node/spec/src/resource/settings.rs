@@ -52,7 +52,7 @@ pub(super) fn limits(timeouts: &Timeouts, limits: &Limits) {
     } = limits;
 }
 
-/// Traces go to the receiver that each node configures.
+/// Traces go to the OTLP collector that is configured on each node.
 pub(super) fn reporting(compression: Option<&Compression>, trace: Option<&Trace>, metrics: &Metrics) {
     let (None | Some(Compression { level: _, codings: _, min_size: _, types: _ })) = compression;
     let (None | Some(Trace { sample: _ })) = trace;

@@ -1,4 +1,4 @@
-//! Removes the values that may be credentials from a spec that is given to outsiders.
+//! Redacts possible credentials from a spec that is shared with third parties.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +31,7 @@ pub fn redact(spec: &mut Value, removed: &mut BTreeSet<String>) {
         Value::Object(fields) => {
             for (name, field) in fields {
                 match (name.as_str(), &mut *field) {
-                    // `log.headers` has names.
+                    // `log.headers` lists only header names.
                     ("headers", Value::Array(_)) => {}
                     // The keys of `pool` are names that users chose.
                     ("pool", Value::Object(pools)) => {

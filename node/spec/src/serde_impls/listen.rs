@@ -1,4 +1,4 @@
-//! Parses the short forms of a port: `8080`, `http:8080`, `https:127.0.0.1:8443`, `[::1]:9000`.
+//! Parses the short forms of a listener: `8080`, `http:8080`, `https:127.0.0.1:8443`, `[::1]:9000`.
 
 use serde::de;
 
@@ -9,7 +9,7 @@ use crate::{
 
 const PROTOCOLS: [&str; 5] = ["tcp", "http", "https", "tls", "udp"];
 
-/// Parses a port as `flotilla app validate` prints it and `flotilla proxy --listen` takes it.
+/// Parses a listener in the form that `flotilla app validate` prints and `flotilla proxy --listen` accepts.
 pub(super) fn parse<E: de::Error>(text: &str) -> Result<Listen, E> {
     if let Some((scheme, rest)) = text.split_once("://") {
         let authority = rest.split('/').next().unwrap_or_default();
@@ -24,7 +24,7 @@ pub(super) fn parse<E: de::Error>(text: &str) -> Result<Listen, E> {
     let (protocol, endpoint) = match text.split_once(':') {
         Some((prefix, endpoint)) if prefix == "h2c" || PROTOCOLS.contains(&prefix) => (prefix, endpoint),
         Some((prefix, port)) if is_port(prefix) && is_port(port) => {
-            let hint = "as containers have it: here `listen` has the first, and a target the second";
+            let hint = "as in Docker: put the first port in `listen` and the second in a target";
             return Err(E::custom(format!("`{text}` maps one port to another, {hint}")));
         }
         Some((prefix, _))

@@ -1,4 +1,4 @@
-//! The written form of the access log's settings.
+//! Serde implementations for the access log settings.
 
 use super::*;
 
@@ -22,7 +22,7 @@ impl<'de> Deserialize<'de> for LogOutput {
         impl Visitor<'_> for LogOutputVisitor {
             type Value = LogOutput;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a receiver of lines such as \"stdout\"")
+                f.write_str("a log destination such as \"stdout\"")
             }
             fn visit_str<E: de::Error>(self, text: &str) -> Result<LogOutput, E> {
                 LogOutput::parse(text).ok_or_else(|| E::unknown_variant(text, &LogOutput::WORDS))

@@ -1,4 +1,4 @@
-//! The written forms of `max_parallel`: `3`, `"25%"` and `"auto"`.
+//! Serde implementations for `max_parallel`: `3`, `"25%"` and `"auto"`.
 
 use std::fmt;
 

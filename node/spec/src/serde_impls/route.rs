@@ -1,4 +1,4 @@
-//! The written form of routes.
+//! Serde implementations for routes.
 
 use std::{fmt, time::Duration};
 
@@ -57,7 +57,7 @@ impl<'de> Deserialize<'de> for Mirror {
     }
 }
 
-/// A duration that is written only if there is one.
+/// Serializes an optional duration as a string.
 struct MaybeDuration(Option<Duration>);
 
 impl Serialize for MaybeDuration {
@@ -103,14 +103,16 @@ impl<'de> Deserialize<'de> for ValueMatch {
                 Ok(ValueMatch::Exact(value.to_owned()))
             }
             fn visit_bool<E: de::Error>(self, flag: bool) -> Result<ValueMatch, E> {
-                Err(E::custom(format!("write \"{flag}\" for that value, or `{{ present = {flag} }}`")))
+                Err(E::custom(format!("write \"{flag}\" to match that value, or `{{ present = {flag} }}`")))
             }
             fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<ValueMatch, A::Error> {
                 match Table::deserialize(MapAccessDeserializer::new(map))? {
                     Table { exact: Some(value), present: None, regex: None } => Ok(ValueMatch::Exact(value)),
                     Table { exact: None, present: Some(is), regex: None } => Ok(ValueMatch::Present(is)),
                     Table { exact: None, present: None, regex: Some(regex) } => Ok(ValueMatch::Regex(regex)),
-                    Table { .. } => Err(de::Error::custom("one of `exact`, `present` and `regex` is needed")),
+                    Table { .. } => {
+                        Err(de::Error::custom("expected exactly one of `exact`, `present` and `regex`"))
+                    }
                 }
             }
         }
@@ -134,7 +136,7 @@ impl<'de> Deserialize<'de> for RedirectHttps {
         impl Visitor<'_> for RedirectHttpsVisitor {
             type Value = RedirectHttps;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("`true`, `false` or the port of https")
+                f.write_str("`true`, `false` or the HTTPS port")
             }
             fn visit_bool<E: de::Error>(self, is_on: bool) -> Result<RedirectHttps, E> {
                 Ok(if is_on { RedirectHttps::On } else { RedirectHttps::Off })

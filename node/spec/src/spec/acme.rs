@@ -1,44 +1,44 @@
-//! How the fleet orders certificates.
+//! ACME settings, with which the fleet obtains certificates.
 
 use serde::{Deserialize, Serialize};
 
-/// Directory of Let's Encrypt. Nothing is asked there before somebody has agreed to its terms.
+/// Directory URL of Let's Encrypt. No request is sent there until the user has agreed to its terms of service.
 const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
 
-/// `[acme]`: the authority that certificates are ordered from (RFC 8555), once for the whole region.
+/// `[acme]`: the ACME CA that certificates are ordered from (RFC 8555). Applies to the whole region.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Acme {
-    /// URL of the authority's directory.
+    /// URL of the ACME directory.
     pub directory: String,
-    /// Mail addresses for the authority.
+    /// Contact email addresses for the ACME account.
     pub contact: Vec<String>,
-    /// Whether you agree to the terms of the authority. Nothing is ordered without.
+    /// Whether you agree to the CA's terms of service. No certificate is ordered otherwise.
     pub terms_agreed: bool,
-    /// Kind of the keys of certificates.
+    /// Key type of the certificates.
     pub key: KeyKind,
-    /// Profile of certificates, as the authority names it; empty = its default.
+    /// Certificate profile, as named by the CA; empty = the CA's default.
     pub profile: String,
-    /// Account that somebody has with the authority already; `None` = the fleet makes one.
+    /// External account binding (EAB) to an existing account with the CA; `None` = the fleet creates an unbound account.
     pub external_account: Option<ExternalAccount>,
-    /// Authority that has signed the certificate of the directory's own server: `secret:NAME`, or a file on every node.
-    /// Empty: those that the machine believes.
+    /// CA bundle that verifies the ACME server's own TLS certificate: `secret:NAME`, or a file on every node. Empty:
+    /// the system's trust store.
     pub ca: String,
-    /// Ways to prove that a name is ours, the preferred one first.
+    /// Challenge types to use, in order of preference.
     pub challenges: Vec<ChallengeKind>,
-    /// Port of the nodes where requests arrive that the authority sends to port 80.
+    /// Port on the nodes that receives the CA's `http-01` requests to port 80.
     pub http_port: u16,
-    /// Port of the nodes where connections arrive that the authority makes to port 443.
+    /// Port on the nodes that receives the CA's `tls-alpn-01` connections to port 443.
     pub tls_port: u16,
 }
 
-/// An account with an authority that knows its customers (RFC 8555 §7.3.4).
+/// Credentials for external account binding (RFC 8555 §7.3.4).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ExternalAccount {
-    /// Key identifier that the authority has told.
+    /// Key identifier issued by the CA.
     pub id: String,
-    /// The MAC key that belongs to it, in base64url: `secret:NAME`.
+    /// The corresponding base64url MAC key, as a reference: `secret:NAME`.
     pub key: String,
 }
 
@@ -51,16 +51,16 @@ pub enum KeyKind {
     P384,
 }
 
-/// A way to prove to an authority that a name is ours.
+/// An ACME challenge type, by which the CA validates control of a host name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChallengeKind {
-    /// An answer to a request on port 80 (RFC 8555 §8.3).
+    /// Serves a key authorization over HTTP on port 80 (RFC 8555 §8.3).
     #[serde(rename = "http-01")]
     Http,
-    /// A certificate on port 443 (RFC 8737).
+    /// Presents a validation certificate on port 443 (RFC 8737).
     #[serde(rename = "tls-alpn-01")]
     Tls,
-    /// A record in the DNS, which a program of the node's operator sets (RFC 8555 §8.4).
+    /// Publishes a DNS TXT record, through a hook program that the node's operator provides (RFC 8555 §8.4).
     #[serde(rename = "dns-01")]
     Dns,
 }
@@ -83,37 +83,36 @@ impl Default for Acme {
 }
 
 impl Acme {
-    /// Returns what is wrong with the settings: the field, why, and what to write instead.
+    /// Returns the first error in the settings, as (field, message, hint).
     pub fn find_error(&self) -> Option<(&'static str, &'static str, &'static str)> {
         let is_url = self.directory.starts_with("https://") && self.directory.len() > "https://".len();
         if !is_url {
-            let help =
-                "it begins with `https://`, as in \"https://acme-staging-v02.api.letsencrypt.org/directory\"";
-            return Some(("directory", "this is not the URL of an authority's directory", help));
+            let help = "it must begin with `https://`, as in \"https://acme-staging-v02.api.letsencrypt.org/directory\"";
+            return Some(("directory", "invalid ACME directory URL", help));
         }
         if !self.terms_agreed {
             let help = "read them, and write `terms_agreed = true`";
-            return Some((
-                "terms_agreed",
-                "an authority gives certificates to those who agree to its terms",
-                help,
-            ));
+            return Some(("terms_agreed", "you must agree to the CA's terms of service", help));
         }
         if self.challenges.is_empty() {
             let help = "write `challenges = [\"http-01\"]`, or leave it out";
-            return Some(("challenges", "there is no way to prove that a name is ours", help));
+            return Some(("challenges", "at least one challenge type is required", help));
         }
         if self.contact.iter().any(|contact| !contact.contains('@')) {
             return Some((
                 "contact",
-                "a contact is a mail address",
+                "a contact must be an email address",
                 "write `contact = [\"ops@shop.example\"]`",
             ));
         }
         let is_plaintext = |account: &ExternalAccount| !account.key.starts_with("secret:");
         if self.external_account.as_ref().is_some_and(is_plaintext) {
-            let help = "keep it with `flotilla secret put eab`, and write `key = \"secret:eab\"`";
-            return Some(("external_account.key", "a key has no place in a spec", help));
+            let help = "store it with `flotilla secret put eab`, and write `key = \"secret:eab\"`";
+            return Some((
+                "external_account.key",
+                "the key must be a secret reference, not an inline value",
+                help,
+            ));
         }
         None
     }

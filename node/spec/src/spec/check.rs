@@ -1,4 +1,4 @@
-//! How targets and whole generations are tested.
+//! Health checks for targets, and probes for whole generations.
 
 use std::time::Duration;
 
@@ -12,9 +12,9 @@ use crate::units;
 pub struct Check {
     #[serde(rename = "type")]
     pub kind: CheckKind,
-    /// Path to ask for, for `http`.
+    /// Request path, for `http`.
     pub path: String,
-    /// Host to ask for, for `http`; `None` = the target's host as written.
+    /// `Host` header, for `http`; `None` = the target's host as written.
     pub host: Option<String>,
     /// Port to check; `None` = the target's own port.
     pub port: Option<u16>,
@@ -24,22 +24,21 @@ pub struct Check {
     /// How long a check may take.
     #[serde(deserialize_with = "units::duration")]
     pub timeout: Duration,
-    /// Number of checks in a row that must pass before a target is available again.
+    /// Number of consecutive checks that must pass before a target is marked healthy again.
     pub rise: u32,
-    /// Number of checks in a row that must fail before a target is taken out.
+    /// Number of consecutive checks that must fail before a target is marked unhealthy.
     pub fall: u32,
     /// Status codes that pass, as inclusive ranges, written as `"200-399"` or `204`.
     #[serde(deserialize_with = "units::statuses")]
     pub expect: Vec<(u16, u16)>,
-    /// Name of the service that a gRPC server is asked about; empty = the server as a whole.
+    /// Service name for gRPC health checks; empty = the server as a whole.
     pub service: String,
-    /// Whether TCP sessions end when the check takes their target out, so that their clients come again and reach
-    /// another one.
+    /// Whether TCP sessions are closed when their target is marked unhealthy, so that clients reconnect to another target.
     pub close_sessions: bool,
-    /// Text of the datagram that is sent, for `udp`.
+    /// Payload of the datagram to send, for `udp`.
     pub send: String,
-    /// Text that the answer must contain, for `udp`. Empty: silence passes as well, unless the target's host says that
-    /// nothing listens there.
+    /// Text that the response must contain, for `udp`. If empty, the check also passes without a response, unless the
+    /// target's host reports that the port is unreachable.
     pub body: String,
 }
 
@@ -47,7 +46,7 @@ pub struct Check {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CheckKind {
-    /// Like clients: `udp` if every port of the app is UDP, otherwise `tcp`.
+    /// Follows the listeners: `udp` if every port of the app is UDP, otherwise `tcp`.
     #[default]
     Auto,
     /// Opens a connection.
@@ -55,13 +54,13 @@ pub enum CheckKind {
     /// Sends a datagram.
     Udp,
     Http,
-    /// Asks the target for its health with `grpc.health.v1`.
+    /// Uses the gRPC health checking protocol, `grpc.health.v1`.
     Grpc,
     None,
 }
 
-/// A test request that each node sends through a generation: it enters at a port of the app and takes the app's routes
-/// to its targets. A `check` tests a single target; a probe tests what a client would get.
+/// A test request that each node sends through a generation: it connects to a port of the app and follows the app's
+/// routes to its targets. A `check` tests a single target; a probe tests what a client would get.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Probe {
@@ -69,20 +68,20 @@ pub struct Probe {
     pub kind: ProbeKind,
     #[serde(rename = "type")]
     pub ask: ProbeType,
-    /// Port of the app to enter at; `None`: the first one that fits.
+    /// Port of the app to connect to; `None` = the first one with a suitable protocol.
     pub port: Option<u16>,
-    /// Path to ask for, for `http`.
+    /// Request path, for `http`.
     pub path: String,
-    /// Host to ask for, for `http`.
+    /// `Host` header, for `http`.
     pub host: Option<String>,
     /// Status codes that pass, as inclusive ranges, written as `"200-399"` or `204`.
     #[serde(deserialize_with = "units::statuses")]
     pub expect: Vec<(u16, u16)>,
     /// Text to send first, for `tcp`.
     pub send: String,
-    /// Text that the answer must contain. Empty: any answer.
+    /// Text that the response must contain. Empty: any response passes.
     pub body: String,
-    /// Name of the service that `grpc.health.v1` is asked about. Empty: the server as a whole.
+    /// Service name for `grpc.health.v1`. Empty: the server as a whole.
     pub service: String,
     /// Program in the node's `[probes] commands` folder, followed by its arguments.
     pub command: Vec<String>,
@@ -92,9 +91,9 @@ pub struct Probe {
     /// How long a probe may take.
     #[serde(deserialize_with = "units::duration")]
     pub timeout: Duration,
-    /// Number of passes in a row that make the probe pass.
+    /// Number of consecutive successes after which the probe counts as passing.
     pub rise: u32,
-    /// Number of failures in a row that make the probe fail.
+    /// Number of consecutive failures after which the probe counts as failing.
     pub fall: u32,
 }
 
@@ -105,7 +104,7 @@ pub enum ProbeKind {
     /// The probe must pass before the generation may serve. A later failure fails the bake of the rollout.
     #[default]
     Readiness,
-    /// The probe runs while the generation serves. A failure during its rollout turns the rollout back.
+    /// The probe runs while the generation serves. A failure during its rollout triggers a rollback.
     Liveness,
 }
 

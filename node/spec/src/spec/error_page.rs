@@ -1,24 +1,24 @@
-//! Pages that clients get with errors.
+//! Custom error pages.
 
 use serde::Deserialize;
 
 use crate::units;
 
-/// A page that clients get with errors, instead of the words of the proxy. gRPC clients never get one.
+/// A custom error page, which replaces the proxy's default error body. It is never sent to gRPC clients.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ErrorPage {
-    /// Status codes that it is for, as inclusive ranges, written as `"500-599"` or `404`. Of several pages for a code,
-    /// the first one is used.
+    /// Status codes that the page applies to, as inclusive ranges, written as `"500-599"` or `404`. If several pages
+    /// match a code, the first one is used.
     #[serde(deserialize_with = "units::statuses")]
     pub status: Vec<(u16, u16)>,
     /// Media type of the page.
     #[serde(rename = "type")]
     pub media_type: String,
     pub body: String,
-    /// File beside the spec that has the body. Only files have it: a parsed spec has the text in `body`.
+    /// File with the body, relative to the spec file. Only in spec files: parsing loads its contents into `body`.
     pub file: Option<String>,
-    /// Whether the page also replaces the bodies of such responses of targets.
+    /// Whether the page also replaces the body of matching responses from targets.
     pub targets: bool,
 }
 

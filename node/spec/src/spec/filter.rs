@@ -1,4 +1,4 @@
-//! Filters: programs in WebAssembly that requests and responses pass through.
+//! WebAssembly filters, which requests and responses pass through.
 
 use std::time::Duration;
 
@@ -6,45 +6,45 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ModuleDigest, units};
 
-/// A filter that follows the ABI "proxy-wasm", as those of Envoy do.
+/// A WebAssembly filter that uses the proxy-wasm ABI, like Envoy's Wasm filters.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Filter {
     /// Name for logs and metrics, unique within the app.
     pub name: String,
     pub wasm: Wasm,
-    /// Text that the module gets as its configuration. Its form is the module's business.
+    /// The plugin configuration that is passed to the module. The module defines its format.
     pub config: String,
     /// Selects the plugin that the module has registered under this id, as Envoy's `root_id` does.
     pub root_id: String,
     /// Text that the module gets as its VM configuration.
     pub vm_config: String,
     pub fail: FilterFailure,
-    /// The longest that one call into the module may take.
+    /// Timeout for one call into the module.
     #[serde(deserialize_with = "units::duration")]
     pub timeout: Duration,
-    /// The most memory that the module may have in each worker, in bytes.
+    /// Maximum memory of the module per worker, in bytes.
     #[serde(deserialize_with = "units::size")]
     pub max_memory: u64,
 }
 
-/// Where the code of a filter is.
+/// The source of a filter's WebAssembly module.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Wasm {
-    /// The code is in a file beside the spec. Only spec files say this: a parsed spec names the module by its digest.
+    /// A file, relative to the spec file. Only in spec files: parsing replaces it by the module's digest.
     File(String),
-    /// The code is a module that the fleet keeps under this digest.
+    /// A module that the fleet stores under this digest.
     Module(ModuleDigest),
 }
 
-/// What becomes of requests whose filter fails.
+/// How requests are handled when their filter fails.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FilterFailure {
-    /// Requests whose filter fails are answered with 500.
+    /// Fail closed: the client gets a 500 response.
     #[default]
     Closed,
-    /// Requests whose filter fails go on without it.
+    /// Fail open: the request continues without the filter.
     Open,
 }
 
@@ -64,7 +64,7 @@ impl Default for Filter {
 }
 
 impl Filter {
-    /// The module, if a parsed spec has this filter.
+    /// Returns the digest of the module, or `None` if the filter still refers to a file.
     pub fn module(&self) -> Option<ModuleDigest> {
         match self.wasm {
             Wasm::Module(digest) => Some(digest),

@@ -1,4 +1,4 @@
-//! How long anything may take, and how much there may be of it.
+//! Timeouts, size limits and rate limits.
 
 use std::time::Duration;
 
@@ -38,8 +38,8 @@ pub struct Timeouts {
     /// How long a TCP session may stay open while no data moves in either direction.
     #[serde(deserialize_with = "units::duration")]
     pub tcp_idle: Duration,
-    /// How long a UDP session may stay open while no datagram comes in either direction; and how long a target may take
-    /// to answer, if `answers` of the port are expected.
+    /// How long a UDP session may stay open without a datagram in either direction. Also the response timeout for
+    /// targets if the listener sets `answers`.
     #[serde(deserialize_with = "units::duration")]
     pub udp_idle: Duration,
     /// How long an upgraded connection (WebSocket) may stay open while no data moves in either direction.
@@ -55,13 +55,13 @@ pub struct Limits {
     pub max_connections: u32,
     /// Largest number of open connections of the app from one client address.
     pub max_connections_per_ip: u32,
-    /// Largest size of a request head, in bytes: request line and header fields together.
+    /// Largest size of a request head, in bytes: request line and headers together.
     #[serde(deserialize_with = "units::size")]
     pub max_header_size: u64,
     /// Largest size of a request line, in bytes; 16 KiB at most.
     #[serde(deserialize_with = "units::size")]
     pub max_request_line: u64,
-    /// Largest number of header fields in a request; 100 at most.
+    /// Largest number of headers in a request; 100 at most.
     pub max_header_fields: u32,
     /// Number of requests after which a client connection is closed gracefully. The default, 10,000, applies to HTTP/1
     /// only, and any other value to all versions.
@@ -71,46 +71,46 @@ pub struct Limits {
     pub max_body_size: u64,
     /// Largest number of HTTP requests in progress, over all targets. Further requests wait.
     pub max_in_flight: u32,
-    /// Largest number of requests and sessions that may wait for room; one more is refused.
+    /// Largest number of requests and sessions that may be queued for free capacity; further ones are rejected.
     pub max_pending: u32,
-    /// How long a request or session may wait; zero = not at all.
+    /// How long a request or session may stay queued for free capacity; zero = not at all.
     #[serde(deserialize_with = "units::duration")]
     pub pending_timeout: Duration,
-    /// Number of requests and sessions in progress at one address of a target from which on other addresses are
+    /// Soft limit on the requests and sessions in flight per target address. Once it is reached, other addresses are
     /// preferred.
     pub target_soft: u32,
-    /// Largest number of requests and sessions in progress at one address of a target. When every address has as many,
-    /// further ones wait.
+    /// Hard limit on the requests and sessions in flight per target address. When every address has reached it, further
+    /// ones are queued.
     pub target_hard: u32,
     /// Rate limit per client; `None` = off.
     pub rate: Option<Rate>,
 }
 
-/// How often a client may send requests to a node. Requests beyond the limit are answered with 429.
+/// A request rate limit per client and node. Requests above the limit get a 429 response.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Rate {
-    /// Property that tells clients apart.
+    /// The key that identifies a client.
     pub key: RateKey,
     /// Number of requests that each client may send per second, or in the time `per`.
     pub per_second: u32,
-    /// Time in which a client may send so many requests.
+    /// The period that `per_second` applies to.
     #[serde(deserialize_with = "units::duration")]
     pub per: Duration,
-    /// Number of requests that a client may send at once after a pause; 0 = as many as in `per`.
+    /// Number of requests that a client may send at once after a pause; 0 = the same as `per_second`.
     pub burst: u32,
-    /// Largest number of clients that are remembered, so that strangers cannot fill the memory.
+    /// Largest number of keys that are tracked, so that untrusted clients cannot exhaust memory.
     pub max_keys: u32,
 }
 
-/// Property that tells clients apart for a rate limit.
+/// The key that identifies a client for a rate limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum RateKey {
     #[default]
     ClientIp,
     /// Name of the route, so that all its clients share one limit.
     Route,
-    /// Value of a header field, written as `"header:NAME"`.
+    /// Value of a header, written as `"header:NAME"`.
     Header(String),
 }
 

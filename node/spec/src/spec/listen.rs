@@ -1,4 +1,4 @@
-//! Ports that an app listens on, and the TLS that ends there.
+//! Listeners: the ports of an app, and TLS termination.
 
 use std::{
     net::{IpAddr, Ipv6Addr},
@@ -16,10 +16,10 @@ use crate::{RedirectHttps, TcpKeepalive, serde_impls, units};
 pub struct Listen {
     /// Port number. `0`: the cluster picks one from the node's pool.
     pub port: u16,
-    /// Address to listen on; `::` takes IPv4 and IPv6.
+    /// Address to listen on; `::` accepts both IPv4 and IPv6.
     #[serde(default = "any_address", deserialize_with = "units::address")]
     pub address: IpAddr,
-    /// Protocol that clients speak on the port.
+    /// Protocol that clients use on the port.
     #[serde(default)]
     pub protocol: Protocol,
     /// TLS that the node terminates, written as `"https:443"` or a table. `None`: connections are not decrypted.
@@ -28,7 +28,7 @@ pub struct Listen {
     /// Whether connections begin with a PROXY header.
     #[serde(default)]
     pub proxy_protocol: ProxyMode,
-    /// Load balancers that are trusted to name their clients in a PROXY header, `X-Forwarded-…` or `Forwarded`.
+    /// Load balancers that are trusted to report the client address in a PROXY header, `X-Forwarded-…` or `Forwarded`.
     #[serde(default, deserialize_with = "units::networks")]
     pub trusted_proxies: Vec<IpNet>,
     /// Host names that the app serves on the port. Other apps may share the port with other names. Empty: see
@@ -38,11 +38,11 @@ pub struct Listen {
     /// Largest number of open connections on the port, per node; 0 = no limit.
     #[serde(default)]
     pub max_connections: u32,
-    /// Whether requests are redirected to the same address in https instead of being served.
+    /// Whether requests are redirected to the same URL over HTTPS instead of being served.
     #[serde(default)]
     pub redirect_https: RedirectHttps,
-    /// Number of datagrams with which a target answers each datagram of a client, for `udp`. Each datagram is then a
-    /// request of its own. 0 = not known: all datagrams of a client belong to one session.
+    /// Number of response datagrams expected from the target for each client datagram, for `udp`. Each datagram is then
+    /// a separate request. 0 = unknown: all datagrams of a client belong to one session.
     #[serde(default)]
     pub answers: u32,
     /// Options of the listening sockets.
@@ -77,8 +77,8 @@ pub struct SocketOptions {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Tls {
-    /// Certificates to choose from by server name. The first one is for clients that ask for none of the names. Empty:
-    /// all certificates in the node's directory.
+    /// Certificates to select from by SNI. The first one is the default for clients whose SNI matches none. Empty: all
+    /// certificates in the node's certificate directory.
     #[serde(deserialize_with = "serde_impls::one_or_many")]
     pub certificate: Vec<Certificate>,
     /// Oldest version of TLS that clients may use.
@@ -86,19 +86,19 @@ pub struct Tls {
     /// Application protocols (ALPN) offered to clients, the preferred one first. This default is for HTTP; a TCP port
     /// offers none unless the spec names some.
     pub alpn: Vec<String>,
-    /// Authorities whose certificates clients must show: a file on the node, or a name in its directory. `None`:
-    /// clients need no certificate.
+    /// CA bundle that client certificates must chain to (mTLS): a file on the node, or a name in its certificate
+    /// directory. `None`: clients need no certificate.
     pub client_ca: Option<String>,
-    /// Whether clients may come without a certificate although there is a `client_ca`.
+    /// Whether a client certificate is required or optional when `client_ca` is set.
     pub client_auth: ClientAuth,
     /// Certificate revocation lists for clients: a file on the node, a name in its directory, or a secret.
     pub client_crl: Option<String>,
-    /// Whether the port also speaks HTTP/3, over UDP, and says so to clients that come over TCP.
+    /// Whether the port also serves HTTP/3 over UDP, and advertises it to TCP clients with `Alt-Svc`.
     pub http3: bool,
-    /// Whether the fleet orders a certificate for each of the port's `hosts`, and renews it.
+    /// Whether the fleet obtains and renews a certificate for each of the port's `hosts` through ACME.
     pub acme: bool,
-    /// Whether the fleet signs a certificate for each of the port's `hosts` itself. Clients have to believe its authority,
-    /// which `flotilla cert ca` prints.
+    /// Whether the fleet's internal CA issues a certificate for each of the port's `hosts`. Clients must trust that CA,
+    /// whose certificate `flotilla cert ca` prints.
     pub internal: bool,
 }
 
@@ -142,16 +142,16 @@ pub enum TlsVersion {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ProxyMode {
-    /// No connection does.
+    /// No PROXY header is expected.
     #[default]
     Off,
-    /// Connections from trusted proxies may begin with one.
+    /// Connections from trusted proxies may begin with a PROXY header.
     Accept,
-    /// Every connection must begin with one, and only trusted proxies may connect.
+    /// Every connection must begin with a PROXY header, and only trusted proxies may connect.
     Require,
 }
 
-/// Protocol that clients speak on a port.
+/// Protocol that clients use on a port.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Protocol {
@@ -161,7 +161,7 @@ pub enum Protocol {
     Udp,
 }
 
-/// Returns `::`, which also takes IPv4 clients.
+/// Returns `::`, which also accepts IPv4 clients.
 fn any_address() -> IpAddr {
     IpAddr::V6(Ipv6Addr::UNSPECIFIED)
 }
@@ -185,7 +185,7 @@ impl Default for Listen {
 }
 
 impl Listen {
-    /// Whether the entry takes two ports: TCP, and UDP with the same number for HTTP/3.
+    /// Whether HTTP/3 is enabled, so that the listener binds both the TCP and the UDP port.
     pub fn has_http3(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls.http3)
     }

@@ -7,19 +7,19 @@ use serde::Deserialize;
 #[serde(default, deny_unknown_fields)]
 pub struct Log {
     pub format: LogFormat,
-    /// Receiver of the lines.
+    /// Destination of the log lines.
     pub output: LogOutput,
-    /// Fields that JSON and logfmt lines have, in this order. Empty: all that have a value.
+    /// Fields to include in JSON and logfmt lines, in this order. Empty: all fields that have a value.
     pub fields: Vec<LogField>,
-    /// Header fields of requests that JSON and logfmt lines have as well.
+    /// Request headers to include in JSON and logfmt lines.
     pub headers: Vec<String>,
-    /// Share of the requests and sessions that are written, from 0 to 1. Those that failed always are.
+    /// Fraction of requests and sessions to log, from 0 to 1. Failed ones are always logged.
     pub sample: f64,
-    /// Whether paths are written with their query.
+    /// Whether logged paths include the query string.
     pub query: bool,
 }
 
-/// Form of the lines of an access log.
+/// Line format of an access log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LogFormat {
@@ -28,11 +28,11 @@ pub enum LogFormat {
     Logfmt,
     /// Common Log Format of web servers.
     Common,
-    /// Common Log Format with referrer and user agent behind it.
+    /// Common Log Format followed by referrer and user agent.
     Combined,
 }
 
-/// Receiver of the lines of an access log.
+/// Destination of an access log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum LogOutput {
     #[default]
@@ -43,11 +43,11 @@ pub enum LogOutput {
     Nowhere,
     /// A file in the node's directory for access logs, written as `"file:NAME"`.
     File(String),
-    /// A receiver of syslog messages over UDP, written as `"syslog:udp:HOST:PORT"`.
+    /// A syslog server over UDP, written as `"syslog:udp:HOST:PORT"`.
     SyslogUdp(String),
-    /// A receiver of syslog messages over TCP, written as `"syslog:tcp:HOST:PORT"`.
+    /// A syslog server over TCP, written as `"syslog:tcp:HOST:PORT"`.
     SyslogTcp(String),
-    /// A socket of the node that takes syslog messages, written as `"syslog:unix:/PATH"`.
+    /// A syslog Unix socket on the node, written as `"syslog:unix:/PATH"`.
     SyslogUnix(String),
 }
 

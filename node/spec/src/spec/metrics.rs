@@ -1,4 +1,4 @@
-//! How much the metrics of an app tell.
+//! The level of detail of an app's metrics.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,15 +9,15 @@ pub struct Metrics {
     pub detail: MetricsDetail,
 }
 
-/// What the metrics of an app tell apart. Each word includes those before it, and needs more memory in every program
-/// that keeps the metrics.
+/// The granularity of an app's metrics. Each level includes the previous ones, and needs more memory in every system
+/// that stores the metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MetricsDetail {
     #[default]
     App,
-    /// How long requests take, for each route.
+    /// Adds request durations per route.
     Route,
-    /// Requests and the time until the response, for each target.
+    /// Adds request counts and response latency per target.
     Target,
 }

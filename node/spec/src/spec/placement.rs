@@ -1,4 +1,4 @@
-//! Which nodes carry an app.
+//! Placement: which nodes run an app.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -6,23 +6,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::units;
 
-/// Choice of the nodes that carry an app.
+/// Rules that select the nodes that run an app.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Placement {
     pub replicas: Replicas,
-    /// Regions whose nodes may carry the app. Empty: any.
+    /// Regions whose nodes may run the app. Empty: any.
     pub regions: Vec<String>,
-    /// Unit over which the replicas are spread.
+    /// The failure domain that replicas are spread across.
     pub spread: Spread,
     /// Labels that a node must have.
     pub require: BTreeMap<String, String>,
-    /// Number of replicas that follows the load, instead of a fixed one; `None` = off.
+    /// Scales the number of replicas with the load, instead of using a fixed number; `None` = off.
     pub autoscale: Option<Autoscale>,
 }
 
-/// Settings that let the number of replicas follow the load. If several targets are set, the one that needs the most
-/// replicas decides.
+/// Autoscaling settings. If several target values are set, the one that requires the most replicas wins.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Autoscale {
@@ -31,13 +30,13 @@ pub struct Autoscale {
     pub min: u32,
     /// Largest number of replicas.
     pub max: u32,
-    /// Open connections per replica.
+    /// Target number of open connections per replica.
     #[serde(default)]
     pub target_connections: Option<u32>,
-    /// HTTP requests or new TCP connections per second, per replica.
+    /// Target rate of HTTP requests or new TCP connections per second, per replica.
     #[serde(default)]
     pub target_requests_per_second: Option<u32>,
-    /// Percentage of the processors that the node's process may use, averaged over the app's nodes.
+    /// Target CPU utilization of the node's process in percent, averaged over the app's nodes.
     #[serde(default)]
     pub target_cpu_percent: Option<u32>,
     /// Shortest time between two changes. Replicas are removed only after the load has been low for this long.
@@ -45,7 +44,7 @@ pub struct Autoscale {
     pub cooldown: Duration,
 }
 
-/// Number of nodes that carry the app, written as `"all"` or a number.
+/// Number of nodes that run the app, written as `"all"` or a number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Replicas {
     #[default]
@@ -53,7 +52,7 @@ pub enum Replicas {
     Count(u32),
 }
 
-/// Unit over which replicas are spread.
+/// The failure domain that replicas are spread across.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Spread {

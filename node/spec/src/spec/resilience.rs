@@ -1,4 +1,4 @@
-//! What happens when targets fail.
+//! Handling of failing targets: outlier detection, circuit breaking, retries and hedging.
 
 use std::time::Duration;
 
@@ -6,17 +6,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::units;
 
-/// Rules for ejecting targets that fail real sessions and requests: the target is not reached, does not answer, breaks
-/// off, or answers with 502, 503 or 504. Not for targets with `check = "none"`.
+/// Outlier detection: ejects targets that fail real sessions and requests. A failure is a connect error, a response
+/// timeout, a reset, or a 502, 503 or 504 response. Does not apply to targets with `check = "none"`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Outlier {
-    /// Number of failures in a row on one node that eject a target; 0 = off.
+    /// Number of consecutive failures on one node after which a target is ejected; 0 = off.
     pub consecutive_failures: u32,
     /// How long the first ejection lasts. Each further ejection in a row lasts longer, up to five minutes.
     #[serde(deserialize_with = "units::duration")]
     pub ejection: Duration,
-    /// Largest percentage of a pool's endpoints that may be ejected at the same time. There is always one left.
+    /// Largest percentage of a pool's endpoints that may be ejected at the same time. At least one always remains.
     pub max_ejected: u32,
 }
 
@@ -25,20 +25,20 @@ pub struct Outlier {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Breaker {
-    /// Percentage of errors from which on the target gets no more traffic.
+    /// Error percentage at which the breaker opens, so that the target gets no more traffic.
     pub error_percent: u32,
     /// Time over which errors are counted.
     #[serde(deserialize_with = "units::duration")]
     pub window: Duration,
-    /// Smallest number of requests in the window from which anything is concluded.
+    /// Minimum number of requests in the window before the breaker can open.
     pub min_requests: u32,
-    /// How long the target gets no traffic before a few requests may try it again.
+    /// How long the breaker stays open before it lets a few trial requests through (half-open).
     #[serde(deserialize_with = "units::duration")]
     pub open_for: Duration,
 }
 
-/// When an HTTP request is tried again. It never is once any part of a response was sent to the client, or once a part
-/// of its body was sent.
+/// Retry policy for HTTP requests. A request is never retried once any part of a response was sent to the client, or
+/// once a part of its body was sent.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Retry {
@@ -54,60 +54,60 @@ pub struct Retry {
     /// Largest percentage of the requests of the last ten seconds that may be retries. A few retries are always
     /// allowed.
     pub budget: u32,
-    /// Methods that may be repeated although a target may have acted on the request.
+    /// Methods that may be retried even though a target may have processed the request.
     pub methods: RetryMethods,
     /// Hedging of slow requests; `None` = off.
     pub hedge: Option<Hedge>,
 }
 
-/// Hedging: a request that waits too long is sent to another target as well, within the budget for retries, and the
-/// first answer counts. Applies only to idempotent requests without a body.
+/// Hedging: a slow request is also sent to another target, within the retry budget, and the first response wins.
+/// Applies only to idempotent requests without a body.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Hedge {
-    /// How long to wait for a response head before asking another target, and again before each further one.
+    /// How long to wait for a response head before sending each hedged request.
     #[serde(deserialize_with = "units::duration")]
     pub after: Duration,
-    /// Largest number of additional targets to ask.
+    /// Largest number of hedged requests, in addition to the original one.
     pub max: u32,
 }
 
-/// A kind of failure after which a request is tried again, written as a word or as a status code.
+/// A condition under which a request is retried, written as a keyword or a status code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RetryOn {
     /// No target could be reached.
     Connect,
-    /// An HTTP/2 target said that it had not begun to process the request.
+    /// An HTTP/2 target signalled that it had not started to process the request.
     RefusedStream,
     /// The target closed the connection before it sent a response.
     Reset,
     /// No response arrived in time.
     Timeout,
-    /// The target answered with 502, 503 or 504.
+    /// The target responded with 502, 503 or 504.
     GatewayError,
-    /// The target answered with any 5xx.
+    /// The target responded with any 5xx.
     ServerError,
-    /// The target answered with this status code.
+    /// The target responded with this status code.
     Status(u16),
 }
 
-/// Pause before a retry: a random time up to a limit, which doubles from retry to retry.
+/// Exponential backoff with jitter: a random delay up to a limit, which doubles with each retry.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Backoff {
-    /// Limit of the pause before the first retry.
+    /// Upper bound of the delay before the first retry.
     #[serde(deserialize_with = "units::duration")]
     pub base: Duration,
-    /// Largest limit of the pause before any retry.
+    /// Upper bound of the delay before any retry.
     #[serde(deserialize_with = "units::duration")]
     pub max: Duration,
 }
 
-/// Requests that may be repeated even though a target may have acted on them.
+/// Which requests may be retried even though a target may have processed them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RetryMethods {
-    /// Requests whose method does no more when it is repeated (RFC 9110 §9.2.2).
+    /// Only requests with an idempotent method (RFC 9110 §9.2.2).
     #[default]
     Idempotent,
     All,

@@ -1,4 +1,4 @@
-//! How a new generation takes over.
+//! Rollout settings: how a new generation replaces the old one.
 
 use std::time::Duration;
 
@@ -17,11 +17,11 @@ pub struct Rollout {
     pub max_parallel: u32,
     /// Number of nodes that go through `steps` before all others; 0 = the default of the strategy.
     pub canary: u32,
-    /// Shares of the traffic that the new generation takes on a node, one after the other: percentages that rise to
-    /// 100. They apply to the canary nodes, or to every node if there are none.
+    /// The successive shares of a node's traffic that the new generation receives, as percentages that increase to 100.
+    /// They apply to the canary nodes, or to every node if there are none.
     pub steps: Vec<u8>,
-    /// How long a node must stay ready with the new generation before the next step. This is also the window in which
-    /// `abort_on` compares, so with zero nothing is compared. There is no such wait if no generation served before.
+    /// How long a node must stay ready with the new generation before the next step. This is also the window over which
+    /// `abort_on` is evaluated, so zero disables `abort_on`. There is no such wait if no generation served before.
     #[serde(deserialize_with = "units::duration")]
     pub min_healthy: Duration,
     /// Number of targets that must have passed their checks on a node before the generation counts as ready there.
@@ -32,15 +32,15 @@ pub struct Rollout {
     /// How long a rollout may make no progress; after that it fails.
     #[serde(deserialize_with = "units::duration")]
     pub progress_deadline: Duration,
-    /// How long sessions may outlive an app or port that is removed.
+    /// How long sessions may drain after their app or port is removed.
     #[serde(deserialize_with = "units::duration")]
     pub drain: Duration,
-    /// Whether the rollout goes on by itself. If not, it waits for `rollout promote` after the canaries, and before the
-    /// last of several steps.
+    /// Whether the rollout continues automatically. If not, it waits for `rollout promote` after the canaries, and
+    /// before the last of several steps.
     pub auto_promote: bool,
-    /// Whether a failed rollout returns to the old generation by itself.
+    /// Whether a failed rollout is rolled back automatically.
     pub auto_rollback: bool,
-    /// When the new generation does too badly to go on.
+    /// Error and latency thresholds that abort the rollout.
     pub abort_on: AbortOn,
 }
 
@@ -96,7 +96,7 @@ pub enum RolloutStrategy {
     /// In waves, `max_parallel` at a time.
     #[default]
     Rolling,
-    /// Like `rolling`, after a first node, or as many as `canary` says.
+    /// Like `rolling`, but starts with one canary node, or with as many as `canary` specifies.
     Canary,
     /// Prepared on all nodes, then after a manual promotion served by all nodes together.
     BlueGreen,
@@ -104,19 +104,19 @@ pub enum RolloutStrategy {
     AllAtOnce,
 }
 
-/// Limits for how much worse than the old generation the new one may do in the same time. Problems that both have are
-/// not its fault.
+/// Thresholds for how much worse the new generation may perform than the old one over the same period. Problems that
+/// affect both generations do not count.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AbortOn {
-    /// Largest excess over the old generation, in percent, of requests answered with 5xx, of connections that found no
-    /// target, or of sessions reset; 0 = off.
+    /// Largest increase over the old generation, in percent, in 5xx responses, connections that found no target, or
+    /// reset sessions; 0 = off.
     pub error_percent: u32,
-    /// Longest response time of the slowest one in a hundred requests, if the old generation does better; zero = off.
+    /// Largest 99th percentile of the response time, enforced only if the old generation does better; zero = off.
     #[serde(deserialize_with = "units::duration")]
     pub p99: Duration,
-    /// Smallest number of requests or TCP sessions to judge by. A step with fewer is extended, to three times
-    /// `min_healthy` at most, and not at all if there is no traffic.
+    /// Minimum number of requests or TCP sessions needed to evaluate a step. A step with fewer is extended to at most
+    /// three times `min_healthy`, unless there is no traffic at all.
     pub min_requests: u32,
 }
 

@@ -1,4 +1,4 @@
-//! Routes: which requests each one takes, and what happens to them.
+//! Routes: their match conditions and actions.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{HashOn, units};
 
-/// A route. One of `pool`, `split`, `respond` and `redirect` says where it leads; without any of them, that is the pool
-/// `default`.
+/// A route. Its action is one of `pool`, `split`, `respond` and `redirect`; without any of them, requests go to the
+/// pool `default`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Route {
@@ -22,10 +22,10 @@ pub struct Route {
     /// Several pools that share the requests, with their weights.
     #[serde(default)]
     pub split: BTreeMap<String, u32>,
-    /// Property by which requests stick to a pool of `split`: those that have it in common always go to the same one.
+    /// The hash key for sticky splits: requests with the same key always go to the same pool of `split`.
     #[serde(default)]
     pub sticky: Option<HashOn>,
-    /// Answer that the proxy sends itself.
+    /// A direct response, which the proxy sends itself.
     #[serde(default)]
     pub respond: Option<Respond>,
     /// Redirect that the client gets.
@@ -37,57 +37,57 @@ pub struct Route {
     /// Changes to the path before the request goes to a target.
     #[serde(default)]
     pub rewrite: Rewrite,
-    /// Changes to the header fields of requests to targets.
+    /// Changes to the headers of requests to targets.
     #[serde(default)]
     pub request_headers: HeaderEdits,
-    /// Changes to the header fields of responses from targets.
+    /// Changes to the headers of responses from targets.
     #[serde(default)]
     pub response_headers: HeaderEdits,
-    /// Copies of the requests for another pool; `None` = no copies.
+    /// Request mirroring to another pool; `None` = off.
     #[serde(default)]
     pub mirror: Option<Mirror>,
-    /// Whether the route takes CONNECT requests (HTTP/1.1) as well. They open a tunnel to the chosen target.
+    /// Whether the route also accepts CONNECT requests (HTTP/1.1), which open a tunnel to the selected target.
     #[serde(default)]
     pub connect: bool,
 }
 
-/// Conditions on a request. All that are set must be true; an empty one is true of every request.
+/// Match conditions of a route. A request must meet all that are set; an empty match accepts every request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Match {
     /// Host names; `*.example.com` matches every name below `example.com`.
     pub host: Vec<String>,
-    /// The whole path.
+    /// The exact path.
     pub path: Option<String>,
-    /// Beginning of the path, in whole segments.
+    /// Path prefix, matched on segment boundaries.
     pub path_prefix: Option<String>,
     /// Regular expression that must match anywhere in the path, unless it is anchored. It has the syntax of the `regex`
     /// crate and works on bytes.
     pub path_regex: Option<String>,
-    /// Methods that the route takes.
+    /// Methods that the route matches.
     pub methods: Vec<String>,
-    /// Conditions on header fields, by name in any case.
+    /// Conditions on headers. Names are case-insensitive.
     pub headers: BTreeMap<String, ValueMatch>,
-    /// Conditions on query parameters, compared as they were sent or decoded: `a b` is also `a%20b` and `a+b`.
+    /// Conditions on query parameters, compared both raw and decoded: `a b` also matches `a%20b` and `a+b`.
     pub query: BTreeMap<String, ValueMatch>,
     /// Condition as a CEL expression over `request.method`, `request.path`, `request.host`, `request.headers`,
     /// `request.query` and `source.ip`. A request for which it cannot be evaluated does not match.
     pub expr: Option<String>,
 }
 
-/// Condition on a header field or query parameter, written as the exact value or as a table with one of the three. If
-/// there are several of the same name, one that matches is enough.
+/// Condition on a header or query parameter, written as the exact value or as a table with one of `exact`, `present`
+/// and `regex`. If the name occurs several times, one match is enough.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ValueMatch {
     /// The value is equal to this text.
     Exact(String),
-    /// `true`: there is such a field or parameter. `false`: there is none.
+    /// `true`: the header or parameter is present. `false`: it is absent.
     Present(bool),
     /// The regular expression matches the value.
     Regex(String),
 }
 
-/// Copies of requests for another pool, written as the name of the pool or a table.
+/// Request mirroring: sends copies of requests to another pool. Written as the name of the pool or a table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(remote = "Self", deny_unknown_fields)]
 pub struct Mirror {
@@ -101,19 +101,19 @@ pub struct Mirror {
     pub max_body_size: u64,
 }
 
-/// An answer that the proxy sends itself, without asking a target.
+/// A direct response, which the proxy sends without contacting a target.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Respond {
     pub status: u16,
     #[serde(default)]
     pub headers: BTreeMap<String, String>,
-    /// Body of the answer. Its type is `text/plain` unless `headers` has another one.
+    /// The response body. Its content type is `text/plain` unless `headers` sets another one.
     #[serde(default)]
     pub body: String,
 }
 
-/// A redirect. Parts of the address that are not set here are those of the request, query included.
+/// A redirect. URL components that are not set here are taken from the request, including the query.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Redirect {
@@ -125,7 +125,7 @@ pub struct Redirect {
     pub path: Option<String>,
 }
 
-/// Scheme of an address.
+/// A URL scheme.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Scheme {
@@ -133,22 +133,21 @@ pub enum Scheme {
     Https,
 }
 
-/// Changes to the path of a request: a prefix of whole segments is removed, then another one is added. Or a part of the path
-/// is replaced.
+/// A path rewrite: either strips a prefix of whole segments and then adds another prefix, or replaces a regex match.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Rewrite {
     pub strip_prefix: Option<String>,
     pub add_prefix: Option<String>,
-    /// Regular expression for the part of the path to replace, with the syntax of `match.path_regex`. The query stays.
+    /// Regular expression for the part of the path to replace, with the syntax of `match.path_regex`. The query is kept.
     pub regex: Option<String>,
-    /// Text to put in its place. `$1` is what the first group matched; empty: the part is removed.
+    /// Replacement for the match of `regex`. `$1` expands to the first capture group; empty: the match is removed.
     pub replace: String,
 }
 
-/// Changes to header fields: `set` replaces fields of the same name, `add` keeps them. In values for requests,
-/// `{client_ip}`, `{host}`, `{method}`, `{path}` and `{scheme}` stand for what the client asked. A value `secret:NAME`
-/// stands for that secret of the fleet.
+/// Header changes: `set` replaces headers of the same name, `add` keeps them. In request header values, `{client_ip}`,
+/// `{host}`, `{method}`, `{path}` and `{scheme}` expand to the values of the client's request. A value `secret:NAME`
+/// expands to that secret of the fleet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct HeaderEdits {
@@ -157,21 +156,21 @@ pub struct HeaderEdits {
     pub remove: Vec<String>,
 }
 
-/// What the values of header fields for targets may say of a request.
+/// Placeholders for properties of the request, which can be used in request header values.
 pub const REQUEST_PLACEHOLDERS: [&str; 5] = ["{client_ip}", "{host}", "{method}", "{path}", "{scheme}"];
 /// Placeholders for the verified certificate of the client. They are empty if there is none.
 pub const CLIENT_CERT_PLACEHOLDERS: [&str; 3] =
     ["{client_cert_subject}", "{client_cert_san}", "{client_cert_fingerprint}"];
 
-/// Header fields of all responses of an app. A route's own changes come after these.
+/// Header changes for all responses of an app. A route's own changes are applied after these.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ResponseHeaders {
-    /// How long browsers shall come by https alone (RFC 6797); zero = they are not told.
+    /// The `max-age` of the `Strict-Transport-Security` header (RFC 6797); zero = the header is not sent.
     #[serde(deserialize_with = "units::duration")]
     pub hsts: Duration,
-    /// Whether browsers are told not to guess types, not to show the app within other sites, and to tell other sites little
-    /// of where somebody comes from.
+    /// Whether to add security headers that disable MIME sniffing, forbid framing by other sites, and restrict the
+    /// referrer that other sites receive.
     pub security: bool,
     pub set: BTreeMap<String, String>,
     pub add: BTreeMap<String, String>,
@@ -189,7 +188,7 @@ pub enum RedirectHttps {
 }
 
 impl Mirror {
-    /// Returns copies of all requests for this pool, with the default limit for their bodies.
+    /// Creates a mirror of all requests to this pool, with the default body size limit.
     pub fn new(pool: impl Into<String>) -> Self {
         let (percent, max_body_size) = (Self::default_percent(), Self::default_body_size());
         Self { pool: pool.into(), percent, max_body_size }

@@ -1,4 +1,4 @@
-//! Where traffic goes: targets, the addresses behind their names, and the choice among them.
+//! Targets, DNS resolution and load balancing.
 
 use std::time::Duration;
 
@@ -24,8 +24,8 @@ pub struct Target {
 }
 
 impl Target {
-    /// Returns the source that finds out what the target stands for: `docker`, or one that the program of the nodes
-    /// brings. `None`: it is an address or a name in DNS.
+    /// Returns the service discovery source of the target: `docker`, or a custom source that is compiled into the
+    /// nodes. Returns `None` for an address or a DNS name.
     pub fn source(&self) -> Option<&str> {
         match self.address.strip_prefix("custom:") {
             Some(custom) => custom.split_once(':').map(|(source, _)| source),
@@ -53,18 +53,18 @@ pub struct Pool {
 pub struct Resolve {
     pub mode: ResolveMode,
     pub family: Family,
-    /// Shortest time for which an answer is used, even if the name server allows less.
+    /// Minimum time for which a DNS response is cached, even if its TTL is shorter.
     #[serde(deserialize_with = "units::duration")]
     pub min_ttl: Duration,
-    /// Longest time for which an answer is used, even if the name server allows more.
+    /// Maximum time for which a DNS response is cached, even if its TTL is longer.
     #[serde(deserialize_with = "units::duration")]
     pub max_ttl: Duration,
-    /// How long the last good answer stays in use while the name cannot be resolved.
+    /// How long the last successful DNS response stays in use while the name fails to resolve.
     #[serde(deserialize_with = "units::duration")]
     pub stale: Duration,
 }
 
-/// Choice of the addresses of a host name that are used.
+/// Which of the resolved addresses of a host name are used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ResolveMode {
@@ -85,17 +85,17 @@ pub enum Family {
     V6,
 }
 
-/// How traffic is spread over the targets of a pool, written as `"p2c"` or a table.
+/// Load balancing across the targets of a pool, written as `"p2c"` or a table.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(remote = "Self", default, deny_unknown_fields)]
 pub struct Balance {
     pub policy: Policy,
-    /// Property of the client or request that `maglev`, `ring_hash` and `rendezvous` use.
+    /// The hash key for `maglev`, `ring_hash` and `rendezvous`.
     pub hash_on: HashOn,
     /// How long a new target, or one that is available again, takes to reach its full share; zero = at once.
     #[serde(deserialize_with = "units::duration")]
     pub slow_start: Duration,
-    /// Whether targets in the zone of the node are preferred as long as they can carry the traffic.
+    /// Whether targets in the node's zone are preferred as long as they can handle the traffic.
     pub zone_aware: bool,
     /// Percentage of the targets that must be available; 0 = none. If fewer are, and there are no backups, all targets
     /// are used, available or not.
@@ -117,16 +117,16 @@ pub enum Policy {
     Maglev,
     RingHash,
     Rendezvous,
-    /// A strategy that the program that embeds the proxy has registered, written as `"custom:NAME"`.
+    /// A custom strategy that the embedding program has registered, written as `"custom:NAME"`.
     Custom(String),
 }
 
-/// Property that tells requests apart for hashing. TCP sessions are always hashed by client address.
+/// The hash key of a request. TCP sessions are always hashed by client address.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum HashOn {
     #[default]
     ClientIp,
-    /// Value of a header field, written as `"header:NAME"`.
+    /// Value of a header, written as `"header:NAME"`.
     Header(String),
     /// Value of a cookie, written as `"cookie:NAME"`.
     Cookie(String),
@@ -210,7 +210,7 @@ impl Policy {
         })
     }
 
-    /// Whether the strategy sends equal requests to the same target.
+    /// Whether the strategy sends requests with the same hash key to the same target.
     pub(crate) fn is_hashing(&self) -> bool {
         match self {
             Self::Maglev | Self::RingHash | Self::Rendezvous | Self::Custom(_) => true,

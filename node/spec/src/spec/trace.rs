@@ -1,13 +1,13 @@
-//! The traces of an app.
+//! Tracing settings of an app.
 
 use serde::Deserialize;
 
-/// Traces of requests: spans that each node sends to the receiver that its own settings name.
+/// Request tracing. Each node exports spans to the OTLP collector in its own configuration.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Trace {
-    /// Share of the requests that come without a trace and begin one, from 0 to 1. For the others their sender has
-    /// decided.
+    /// Sampling rate, from 0 to 1, for requests that arrive without a trace context. Other requests follow the sampling
+    /// decision of their sender.
     pub sample: f64,
 }
 

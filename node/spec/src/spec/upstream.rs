@@ -44,19 +44,19 @@ pub enum UpstreamProtocol {
 #[serde(default, deny_unknown_fields)]
 pub struct UpstreamTls {
     pub enabled: bool,
-    /// Server name to ask for and to expect in the target's certificate; `None` = the host of the target.
+    /// Server name to send in SNI and to verify in the target's certificate; `None` = the host of the target.
     pub server_name: Option<String>,
-    /// Authorities that are trusted: a file on the node, or a name in its directory.
+    /// CA bundle to trust: a file on the node, or a name in its certificate directory.
     pub ca: Option<String>,
-    /// Client certificate for targets that ask for one.
+    /// Client certificate to present to targets that request one.
     pub certificate: Option<Certificate>,
-    /// Whether targets are shown a certificate that the fleet's own authority has signed for the app.
+    /// Whether to present a client certificate that the fleet's internal CA has issued for the app.
     pub internal: bool,
-    /// Whether the certificates of targets are believed whatever they say, so that anybody on the way can pose as one.
+    /// Whether to skip verification of target certificates, which lets an on-path attacker impersonate a target.
     pub insecure_accept_any_certificate: bool,
 }
 
-/// PROXY header that names the client at the start of each connection to a target.
+/// The PROXY protocol header that passes the client address at the start of each connection to a target.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SendProxy {

@@ -1,4 +1,4 @@
-//! Checks the rules for who may use an app. The types of networks already check them.
+//! Validates access control settings. Networks are already validated when they are parsed.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::{
     secret::NOT_BCRYPT_MESSAGE,
 };
 
-/// Longest timeout for a check. A client that has to wait longer is gone.
+/// Longest timeout for an authentication step. Clients would give up before a longer one expires.
 const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
@@ -23,7 +23,7 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
         ("signer", signer.is_some()),
     ] {
         if is_set && has_tcp {
-            let message = "it is about HTTP requests, and a port of this app is not HTTP: who comes there would not be asked";
+            let message = "this setting applies only to HTTP requests, so clients of this app's non-HTTP port would bypass it";
             findings.add(&format!("access.{name}"), CONTRADICTION, message);
         }
     }
@@ -43,7 +43,7 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
             );
         }
         for (index, name) in copy.iter().enumerate().filter(|(_, name)| !is_token(name)) {
-            let message = format!("`{name}` is not the name of a header field");
+            let message = format!("`{name}` is not a valid header name");
             findings.add(&format!("access.forward.copy[{index}]"), WRONG_VALUE, message);
         }
     }
@@ -57,23 +57,23 @@ fn basic(basic: &Basic, findings: &mut Findings) {
     findings.check_duration("access.basic.timeout", *timeout, MIN_DURATION..=MAX_TIMEOUT);
     if users.is_empty() && file.is_none() {
         findings
-            .add("access.basic", MISSING, "nobody has a password, so nobody could come in")
-            .help("add `users = { NAME = \"HASH\" }` with a hash of `htpasswd -nB NAME`, or `file`");
+            .add("access.basic", MISSING, "no users are configured, so every request would be rejected")
+            .help("add `users = { NAME = \"HASH\" }` with a hash from `htpasswd -nB NAME`, or `file`");
     }
     if realm.bytes().any(|byte| !(b' '..=b'~').contains(&byte) || byte == b'"' || byte == b'\\') {
-        let message = "a realm is visible ASCII without `\"` and `\\`";
+        let message = "a realm must be printable ASCII without `\"` and `\\`";
         findings.add("access.basic.realm", WRONG_VALUE, message);
     }
     for (name, hash) in users {
         let path = format!("access.basic.users.{name}");
         if name.is_empty() || name.contains(':') || name.chars().any(char::is_control) {
-            findings.add(&path, WRONG_VALUE, format!("`{name}` is not the name of a user"));
+            findings.add(&path, WRONG_VALUE, format!("`{name}` is not a valid user name"));
         }
         let is_bcrypt = ["$2a$", "$2b$", "$2y$"].iter().any(|version| hash.starts_with(version));
         if !is_bcrypt || hash.len() != 60 {
             findings
                 .add(&path, WRONG_VALUE, NOT_BCRYPT_MESSAGE)
-                .help("make one with `htpasswd -nB NAME`; a password itself does not belong here");
+                .help("generate one with `htpasswd -nB NAME`; do not put plaintext passwords in a spec");
         }
     }
 }
@@ -102,14 +102,18 @@ fn jwt(jwt: &Jwt, findings: &mut Findings) {
     }
     if jwks.is_empty() {
         findings
-            .add("access.jwt", MISSING, "no keys are named that tokens could be checked with")
+            .add("access.jwt", MISSING, "`jwks` is required to verify tokens")
             .help("add `jwks = \"https://id.example/.well-known/jwks.json\"`, or a file on each node");
     }
     if algorithms.is_empty() {
-        findings.add("access.jwt.algorithms", MISSING, "without an algorithm no token is in order");
+        findings.add(
+            "access.jwt.algorithms",
+            MISSING,
+            "no algorithm is allowed, so every token would be rejected",
+        );
     }
     if !is_token(header) {
-        let message = format!("`{header}` is not the name of a header field");
+        let message = format!("`{header}` is not a valid header name");
         findings.add("access.jwt.header", WRONG_VALUE, message);
     }
 }
@@ -117,7 +121,7 @@ fn jwt(jwt: &Jwt, findings: &mut Findings) {
 fn validate_auth_service(path: &str, targets: &[Target], timeout: Duration, findings: &mut Findings) {
     findings.check_duration(&format!("{path}.timeout"), timeout, MIN_DURATION..=MAX_TIMEOUT);
     if targets.is_empty() {
-        findings.add(path, MISSING, "nobody is named who could be asked").help("add `targets`");
+        findings.add(path, MISSING, "the auth service has no targets").help("add `targets`");
     }
     validate_targets(&format!("{path}.targets"), targets, findings);
 }

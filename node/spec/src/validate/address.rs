@@ -1,12 +1,13 @@
-//! Checks the addresses of targets: `host:port` with an IP address or a DNS name, a service, or a socket file.
+//! Validates target addresses: `host:port` with an IP address or a DNS name, an SRV name, a Unix socket, or a discovery
+//! source.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use super::{Findings, balance};
 use crate::{diagnostic::WRONG_VALUE, normalize};
 
-/// Longest path of a socket file, in bytes (unix(7): 108 with the NUL at its end). Other systems allow only 104; their
-/// nodes report that themselves.
+/// Longest path of a Unix socket, in bytes (unix(7): 108 including the trailing NUL). Other systems allow only 104;
+/// their nodes report that themselves.
 const MAX_PATH_BYTES: usize = 107;
 
 pub(super) fn validate(path: &str, address: &str, findings: &mut Findings) {
@@ -28,7 +29,7 @@ pub(super) fn validate(path: &str, address: &str, findings: &mut Findings) {
     findings.add(path, WRONG_VALUE, format!("`{address}` is not a target: {reason}")).help(&help);
 }
 
-/// Returns the target that a URL stands for.
+/// If the address is a URL, returns a hint with the equivalent target.
 fn url_hint(address: &str) -> Option<String> {
     let (scheme, rest) = address.split_once("://")?;
     let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
@@ -43,16 +44,16 @@ fn url_hint(address: &str) -> Option<String> {
     Some(format!("write \"{host}{port}\"{tls}"))
 }
 
-/// Checks what stands behind `custom:`. The query is for the source alone.
+/// Checks the part after `custom:`. Only the source itself interprets the query.
 fn check_custom_source(custom: &str) -> Result<(), &'static str> {
     let name = custom.split(':').next().unwrap_or_default();
     if !balance::is_identifier(name) {
-        return Err("its source has no name of letters, digits, `_` and `-`");
+        return Err("the source name must consist of letters, digits, `_` and `-`");
     }
-    if custom.contains(char::is_control) { Err("it has more than one line") } else { Ok(()) }
+    if custom.contains(char::is_control) { Err("it contains a control character") } else { Ok(()) }
 }
 
-/// Checks the labels of containers, as `key` or `key=value`, with commas between them.
+/// Checks a comma-separated list of container labels, each `key` or `key=value`.
 fn check_container_labels(labels: &str) -> Result<(), &'static str> {
     let is_port = |text: &str| text.parse::<u16>().is_ok();
     let labels =
@@ -61,31 +62,31 @@ fn check_container_labels(labels: &str) -> Result<(), &'static str> {
         let label = label.trim();
         !label.is_empty() && !label.starts_with('=') && !label.contains(char::is_control)
     };
-    if labels.split(',').all(is_label) { Ok(()) } else { Err("it names no label of containers") }
+    if labels.split(',').all(is_label) { Ok(()) } else { Err("a container label is missing or invalid") }
 }
 
-/// Checks the name of a service, `_service._proto.name` (RFC 2782).
+/// Checks an SRV name, `_service._proto.name` (RFC 2782).
 fn check_srv_name(service: &str) -> Result<(), &'static str> {
     let mut labels = service.splitn(3, '.');
     let (Some(name), Some(proto), Some(domain)) = (labels.next(), labels.next(), labels.next()) else {
-        return Err("it has no `_service._proto.name`");
+        return Err("expected `_service._proto.name`");
     };
     if ![name, proto].iter().all(|label| label.starts_with('_') && label.len() > 1) {
-        return Err("service and protocol begin with `_`");
+        return Err("service and protocol must begin with `_`");
     }
     if is_host_name(service) && is_host_name(domain) { Ok(()) } else { Err("it is not a DNS name") }
 }
 
-/// Checks the path of a socket file, which must be on every node that carries the app.
+/// Checks the path of a Unix socket, which must exist on every node that runs the app.
 fn check_unix_socket(path: &str) -> Result<(), &'static str> {
     if !path.starts_with('/') {
-        return Err("the path of its socket file does not begin with `/`");
+        return Err("the Unix socket path must be absolute");
     }
     if path.contains('\0') || path.ends_with('/') {
-        return Err("its path is not that of a file");
+        return Err("the Unix socket path is not a valid file path");
     }
     if path.len() > MAX_PATH_BYTES {
-        return Err("the path of its socket file is longer than 107 bytes, which no system takes");
+        return Err("the Unix socket path is longer than the system limit of 107 bytes");
     }
     Ok(())
 }
@@ -101,18 +102,18 @@ fn check_host_port(address: &str) -> Result<(), &'static str> {
     }
     match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
         Some(inner) if inner.parse::<Ipv6Addr>().is_ok() => Ok(()),
-        Some(_) => Err("what stands in brackets is not an IPv6 address"),
-        None if host.contains(':') => Err("an IPv6 address stands in brackets"),
+        Some(_) => Err("the part in brackets is not an IPv6 address"),
+        None if host.contains(':') => Err("an IPv6 address must be in brackets"),
         None if host.is_empty() => Err("it has no host"),
         None if looks_like_ipv4(host) && host.parse::<Ipv4Addr>().is_err() => {
-            Err("it looks like an IPv4 address but is none")
+            Err("its host is not a valid IPv4 address")
         }
         None if is_host_name(host) => Ok(()),
         None => Err("its host is not a DNS name"),
     }
 }
 
-/// Returns what to write instead of something that is no host name.
+/// Returns a hint for an invalid host name.
 pub(super) fn host_hint(host: &str) -> String {
     let bare = host.split_once("://").map_or(host, |(_, rest)| rest);
     let bare = bare.split('/').next().unwrap_or_default();
@@ -121,13 +122,13 @@ pub(super) fn host_hint(host: &str) -> String {
         normalize::ipv6_host(text).unwrap_or_else(|| normalize::to_ascii_host(text).into_owned())
     });
     if host == "*" {
-        "leave it out: without a name it is for all".to_owned()
+        "leave it out to match all hosts".to_owned()
     } else if is_host_pattern(&name) {
-        format!("write \"{name}\", as clients ask for it")
+        format!("write \"{name}\", the form that clients send")
     } else if is_host_pattern(&stripped) {
         format!("write \"{stripped}\", without scheme, port and path")
     } else {
-        "write \"shop.example\", or \"*.shop.example\" for every name below it".to_owned()
+        "write \"shop.example\", or \"*.shop.example\" for all its subdomains".to_owned()
     }
 }
 
@@ -168,9 +169,9 @@ mod tests {
         for (service, expected) in [
             ("_http._tcp.example.com", Ok(())),
             ("_http._tcp.d", Ok(())),
-            ("_http._tcp", Err("it has no `_service._proto.name`")),
-            ("http.tcp.example.com", Err("service and protocol begin with `_`")),
-            ("_._tcp.example.com", Err("service and protocol begin with `_`")),
+            ("_http._tcp", Err("expected `_service._proto.name`")),
+            ("http.tcp.example.com", Err("service and protocol must begin with `_`")),
+            ("_._tcp.example.com", Err("service and protocol must begin with `_`")),
             ("_http._tcp.exa mple", Err("it is not a DNS name")),
             ("_http._tcp.", Err("it is not a DNS name")),
         ] {
@@ -183,10 +184,10 @@ mod tests {
         for (host, expected) in [
             ("https://shop.example/cart", "write \"shop.example\", without scheme, port and path"),
             ("shop.example:8080", "write \"shop.example\", without scheme, port and path"),
-            ("müller.example", "write \"xn--mller-kva.example\", as clients ask for it"),
+            ("müller.example", "write \"xn--mller-kva.example\", the form that clients send"),
             ("https://[2001:DB8::1]:8443/", "write \"[2001:db8::1]\", without scheme, port and path"),
-            ("*", "leave it out: without a name it is for all"),
-            ("a b", "write \"shop.example\", or \"*.shop.example\" for every name below it"),
+            ("*", "leave it out to match all hosts"),
+            ("a b", "write \"shop.example\", or \"*.shop.example\" for all its subdomains"),
         ] {
             assert_eq!(host_hint(host), expected, "{host}");
         }
@@ -210,14 +211,14 @@ mod tests {
             ("/run/app.sock", Ok(())),
             ("/srv/a b:80", Ok(())),
             (&longest, Ok(())),
-            ("", Err("the path of its socket file does not begin with `/`")),
-            ("run/app.sock", Err("the path of its socket file does not begin with `/`")),
-            ("@app", Err("the path of its socket file does not begin with `/`")),
-            ("/run/", Err("its path is not that of a file")),
-            ("/run\0", Err("its path is not that of a file")),
+            ("", Err("the Unix socket path must be absolute")),
+            ("run/app.sock", Err("the Unix socket path must be absolute")),
+            ("@app", Err("the Unix socket path must be absolute")),
+            ("/run/", Err("the Unix socket path is not a valid file path")),
+            ("/run\0", Err("the Unix socket path is not a valid file path")),
             (
                 &format!("{longest}a"),
-                Err("the path of its socket file is longer than 107 bytes, which no system takes"),
+                Err("the Unix socket path is longer than the system limit of 107 bytes"),
             ),
         ] {
             assert_eq!(check_unix_socket(file), expected, "{file}");
@@ -243,9 +244,9 @@ mod tests {
             ("web:+80", "its port is not a number from 1 to 65535"),
             ("web:", "its port is not a number from 1 to 65535"),
             (":80", "it has no host"),
-            ("2001:db8::1:80", "an IPv6 address stands in brackets"),
-            ("[web]:80", "what stands in brackets is not an IPv6 address"),
-            ("10.0.0.256:80", "it looks like an IPv4 address but is none"),
+            ("2001:db8::1:80", "an IPv6 address must be in brackets"),
+            ("[web]:80", "the part in brackets is not an IPv6 address"),
+            ("10.0.0.256:80", "its host is not a valid IPv4 address"),
             ("http://web:80", "it is a URL"),
             ("https://web", "it is a URL"),
             ("-web:80", "its host is not a DNS name"),

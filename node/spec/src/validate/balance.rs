@@ -1,4 +1,4 @@
-//! Checks how traffic is spread over targets.
+//! Validates load balancing settings.
 
 use super::{Findings, MAX_DURATION};
 use crate::{
@@ -11,7 +11,8 @@ pub(super) fn validate(balance: &Balance, findings: &mut Findings) {
     if let Policy::Custom(name) = policy
         && !is_identifier(name)
     {
-        let message = format!("`custom:{name}` names no strategy: write letters, digits, `_` and `-`");
+        let message =
+            format!("`custom:{name}` is not a valid strategy name: use letters, digits, `_` and `-`");
         findings.add("balance.policy", WRONG_VALUE, message);
     }
     self::hash_on("balance.hash_on", hash_on, findings);
@@ -30,7 +31,7 @@ pub(super) fn hash_on(path: &str, hash_on: &HashOn, findings: &mut Findings) {
         HashOn::ClientIp | HashOn::Path => {}
         // Both names are tokens (RFC 9110 §5.1, RFC 6265 §4.1.1).
         HashOn::Header(name) | HashOn::Cookie(name) if !is_token(name) => {
-            findings.add(path, WRONG_VALUE, format!("`{name}` cannot be a name there"));
+            findings.add(path, WRONG_VALUE, format!("`{name}` is not a valid header or cookie name"));
         }
         HashOn::Header(_) | HashOn::Cookie(_) => {}
     }

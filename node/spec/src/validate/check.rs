@@ -1,4 +1,4 @@
-//! Checks the settings of health checks.
+//! Validates health check settings.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use crate::{
     diagnostic::{CONTRADICTION, MISSING, OUT_OF_RANGE, TOO_LARGE, WRONG_VALUE},
 };
 
-/// Shortest interval between checks: often enough for tests, and not so often that checks are most of the load.
+/// Shortest interval between checks: short enough for tests, but long enough that checks do not dominate the load.
 pub(super) const MIN_INTERVAL: Duration = Duration::from_millis(10);
 pub(super) const MAX_INTERVAL: Duration = Duration::from_secs(3600);
 pub(super) const MAX_THRESHOLD: u32 = 100;
-/// Longest text of a datagram or of its answer, in bytes: what every network carries in one piece.
+/// Largest payload of a UDP check or its expected response, in bytes. This size is not fragmented on any network.
 const MAX_TEXT_BYTES: usize = 1_200;
 
 pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
@@ -40,23 +40,24 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
     }
     if *kind != CheckKind::Grpc && !service.is_empty() {
         findings
-            .add("check.service", CONTRADICTION, "`check.service` is for gRPC checks, and this is none")
+            .add("check.service", CONTRADICTION, "`check.service` applies only to gRPC checks")
             .help("write `type = \"grpc\"` in the check");
     }
     if *kind == CheckKind::None && *close_sessions {
-        let message = "nothing is checked, so no target is ever found dead";
+        let message = "health checks are disabled, so `close_sessions` has no effect";
         findings.add("check.close_sessions", CONTRADICTION, message);
     }
     let is_udp = *kind == CheckKind::Udp || *kind == CheckKind::Auto && spec.is_udp();
     for (name, text) in [("send", send), ("body", body)] {
         if !text.is_empty() && !is_udp {
-            let message = format!("`check.{name}` is for UDP checks, and this is none");
+            let message = format!("`check.{name}` applies only to UDP checks");
             findings
                 .add(&format!("check.{name}"), CONTRADICTION, message)
                 .help("write `type = \"udp\"` in the check");
         }
         if text.len() > MAX_TEXT_BYTES {
-            let message = format!("{} bytes; `check.{name}` has at most {MAX_TEXT_BYTES}", text.len());
+            let message =
+                format!("`check.{name}` is {} bytes long; the limit is {MAX_TEXT_BYTES}", text.len());
             findings.add(&format!("check.{name}"), TOO_LARGE, message);
         }
     }
@@ -70,7 +71,7 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
                 ("expect", *expect != default.expect),
             ] {
                 if is_set {
-                    let message = format!("`check.{field}` is for HTTP checks, and this is none");
+                    let message = format!("`check.{field}` applies only to HTTP checks");
                     findings
                         .add(&format!("check.{field}"), CONTRADICTION, message)
                         .help("write `type = \"http\"` in the check");
@@ -91,19 +92,19 @@ pub(super) fn validate_http(
     if let Some(reason) = path_error(path) {
         findings.add(&format!("{at}.path"), WRONG_VALUE, format!("`{path}` is not a path: {reason}"));
     }
-    // The host becomes a header field, so nothing in it may end that field.
+    // The host is sent in a header, so it must not contain characters that could end the header.
     if host.is_some_and(|host| host.is_empty() || !host.bytes().all(|b| b.is_ascii_graphic())) {
         let message = format!("`{at}.host` must be a host name, without spaces");
         findings.add(&format!("{at}.host"), WRONG_VALUE, message);
     }
     if expect.is_empty() {
-        let message = format!("`{at}.expect` is empty, so no answer would ever be good");
+        let message = format!("`{at}.expect` is empty, so no response would ever pass");
         findings.add(&format!("{at}.expect"), MISSING, message).help("write `expect = [\"200-399\"]`");
     }
     for (index, (from, to)) in expect.iter().enumerate() {
         let path = format!("{at}.expect[{index}]");
         if !(100..=599).contains(from) || !(100..=599).contains(to) {
-            let message = format!("status codes go from 100 to 599, not {from} to {to}");
+            let message = format!("status codes must be from 100 to 599, not {from} to {to}");
             findings.add(&path, OUT_OF_RANGE, message);
         } else if from > to {
             findings.add(&path, CONTRADICTION, format!("the range {from} to {to} is empty"));

@@ -1,4 +1,4 @@
-//! Checks the pages for errors.
+//! Validates custom error pages.
 
 use super::Findings;
 use crate::{
@@ -7,39 +7,39 @@ use crate::{
     units::format_size,
 };
 
-/// Largest number of pages. Every error of the proxy looks through them.
+/// Largest number of error pages. They are searched for every error response of the proxy.
 const MAX_PAGES: usize = 20;
-/// Largest page, in bytes. The log and every node keep it, and it goes out with every error.
+/// Largest error page, in bytes. The Raft log and every node store it, and it is sent with every matching error.
 pub(crate) const MAX_PAGE_BYTES: usize = 64 << 10;
 
 pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
     let AppSpec { error_page: pages, listen, .. } = spec;
     if pages.len() > MAX_PAGES {
-        let message = format!("{} pages for errors; at most {MAX_PAGES}", pages.len());
+        let message = format!("too many error pages: {}; the limit is {MAX_PAGES}", pages.len());
         findings.add("error_page", TOO_LARGE, message);
     }
     if !pages.is_empty()
         && !listen.is_empty()
         && listen.iter().all(|listen| listen.protocol != Protocol::Http)
     {
-        let message = "pages are for requests, and no port of this app is HTTP";
+        let message = "error pages apply to HTTP requests, but this app has no HTTP port";
         findings.add("error_page", CONTRADICTION, message);
     }
     for (index, ErrorPage { status, media_type, body, file, targets: _ }) in pages.iter().enumerate() {
         let path = format!("error_page[{index}]");
         if file.is_some() {
-            let message = "files are read by who applies a spec, and nobody has read this one";
+            let message = "the file was not loaded: files are read by the client that applies the spec";
             findings
                 .add(&format!("{path}.file"), NOT_SUPPORTED, message)
                 .help("apply it with `flotilla app apply -f`, or write the text as `body`");
         } else if body.is_empty() {
             findings
-                .add(&path, MISSING, "the page has no text")
-                .help("write it as `body`, or name a file beside the spec as `file`");
+                .add(&path, MISSING, "the error page has no body")
+                .help("set `body`, or set `file` to a path relative to the spec");
         }
         if body.len() > MAX_PAGE_BYTES {
             let (size, limit) = (format_size(body.len() as u64), format_size(MAX_PAGE_BYTES as u64));
-            findings.add(&path, TOO_LARGE, format!("the page has {size}; at most {limit}"));
+            findings.add(&path, TOO_LARGE, format!("the error page is {size}; the limit is {limit}"));
         }
         let is_type = media_type.contains('/') && media_type.trim() == media_type;
         if !is_type || !media_type.bytes().all(|byte| matches!(byte, b' '..=b'~')) {
@@ -48,12 +48,16 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
                 .help("write \"text/html; charset=utf-8\" or \"application/json\"");
         }
         if status.is_empty() {
-            findings.add(&format!("{path}.status"), MISSING, "the page is for no status code");
+            findings.add(&format!("{path}.status"), MISSING, "the error page has no status codes");
         }
         for (at, (from, to)) in status.iter().enumerate() {
             let path = format!("{path}.status[{at}]");
             if !(400..=599).contains(from) || !(400..=599).contains(to) {
-                findings.add(&path, OUT_OF_RANGE, format!("errors go from 400 to 599, not {from} to {to}"));
+                findings.add(
+                    &path,
+                    OUT_OF_RANGE,
+                    format!("status codes must be from 400 to 599, not {from} to {to}"),
+                );
             } else if from > to {
                 findings.add(&path, CONTRADICTION, format!("the range {from} to {to} is empty"));
             }

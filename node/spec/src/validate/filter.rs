@@ -1,4 +1,4 @@
-//! Checks filters.
+//! Validates WebAssembly filters.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -9,22 +9,22 @@ use crate::{
     units::format_size,
 };
 
-/// Largest number of filters. Every request passes all of them, and each has memory of its own in every worker.
+/// Largest number of filters. Every request passes through all of them, and each has its own memory in every worker.
 const MAX_FILTERS: usize = 16;
-/// Longest call into a module. The worker that makes it does nothing else meanwhile.
+/// Longest timeout for a call into a module. The call blocks its worker.
 const MAX_CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Smallest and largest memory of a module, in bytes: a page of WebAssembly, and all that it can address.
+/// Smallest and largest memory limit of a module, in bytes: one WebAssembly page, and the whole 32-bit address space.
 const MEMORY_BYTES: (u64, u64) = (64 << 10, 4 << 30);
 
 pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
     let AppSpec { filter: filters, listen, .. } = spec;
     if filters.len() > MAX_FILTERS {
-        let message = format!("{} filters; an app has at most {MAX_FILTERS}", filters.len());
+        let message = format!("too many filters: {}; the limit is {MAX_FILTERS}", filters.len());
         findings.add("filter", TOO_LARGE, message);
     }
     if !filters.is_empty() && listen.iter().any(|listen| listen.protocol != Protocol::Http) {
-        let message = "filters are for requests, and a port of this app is not HTTP";
-        findings.add("filter", CONTRADICTION, message).help("listen on \"http:80\" or \"https:443\" alone");
+        let message = "filters apply only to HTTP requests, but this app has a non-HTTP port";
+        findings.add("filter", CONTRADICTION, message).help("listen only on \"http:80\" or \"https:443\"");
     }
     let mut names = BTreeSet::new();
     for (index, Filter { name, wasm, config: _, root_id: _, vm_config: _, fail: _, timeout, max_memory }) in
@@ -45,12 +45,12 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
             Wasm::File(file) if file.is_empty() => {
                 findings
                     .add(&at, MISSING, "the filter has no module")
-                    .help("name a file beside the spec: `wasm = \"guard.wasm\"`");
+                    .help("specify a file relative to the spec: `wasm = \"guard.wasm\"`");
             }
             Wasm::File(_) => {
-                let message = "files are read by who applies a spec, and nobody has read this one";
+                let message = "the file was not loaded: files are read by the client that applies the spec";
                 findings.add(&field("wasm"), NOT_SUPPORTED, message).help(
-                    "apply it with `flotilla app apply -f`, or name a module that the fleet has as `sha256:…`",
+                    "apply it with `flotilla app apply -f`, or refer to an uploaded module as `sha256:…`",
                 );
             }
         }

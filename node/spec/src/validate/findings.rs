@@ -1,4 +1,4 @@
-//! Collects violations, and has the messages for those that every field can have.
+//! Collects validation errors, and provides the range checks that many fields share.
 
 use std::{fmt::Display, ops::RangeInclusive, time::Duration};
 
@@ -28,7 +28,7 @@ impl Findings {
         message: impl Into<String>,
     ) -> ViolationBuilder<'_> {
         self.0.push(Violation { path: path.to_owned(), code, message: message.into(), help: None });
-        ViolationBuilder(self.0.last_mut().expect("one was just pushed"))
+        ViolationBuilder(self.0.last_mut().expect("a violation was just pushed"))
     }
 
     pub(super) fn check_range<N: PartialOrd + Display>(
@@ -64,7 +64,7 @@ impl Findings {
         }
     }
 
-    /// Checks that a duration is in whole milliseconds, which the cluster stores and sends.
+    /// Checks that a duration is a whole number of milliseconds, the precision that the cluster stores and sends.
     fn check_whole_millis(&mut self, path: &str, value: Duration) {
         if !value.subsec_nanos().is_multiple_of(1_000_000) {
             let message = format!("`{path}` must be whole milliseconds, not {}", format_duration(value));

@@ -1,4 +1,4 @@
-//! Checks ports, and the settings that apply before their protocol begins.
+//! Validates listeners: their ports, hosts, and PROXY protocol, socket and TLS settings.
 
 use std::{collections::HashSet, time::Duration};
 
@@ -21,16 +21,16 @@ const MAX_BACKLOG: u32 = 1 << 20;
 const MAX_USER_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 const BUFFER_BYTES: (u64, u64) = (4 << 10, 64 << 20);
 const MAX_CERTIFICATES: usize = 1_000;
-/// Length of the name of a protocol, in bytes (RFC 7301 §3.1).
+/// Allowed length of an ALPN protocol name, in bytes (RFC 7301 §3.1).
 const ALPN_BYTES: std::ops::RangeInclusive<usize> = 1..=255;
 
 pub(super) fn validate(listen: &[Listen], findings: &mut Findings) {
     if listen.is_empty() {
-        let help = "name at least one port: `listen = [\"http:8080\"]`";
-        findings.add("listen", MISSING, "the app listens nowhere").help(help);
+        let help = "add at least one port: `listen = [\"http:8080\"]`";
+        findings.add("listen", MISSING, "the app has no listeners").help(help);
     }
     if listen.len() > MAX_LISTENERS {
-        let message = format!("{} ports; an app listens on at most {MAX_LISTENERS}", listen.len());
+        let message = format!("too many ports: {}; the limit is {MAX_LISTENERS}", listen.len());
         findings.add("listen", TOO_LARGE, message);
     }
     let mut seen = HashSet::new();
@@ -62,20 +62,24 @@ pub(super) fn validate(listen: &[Listen], findings: &mut Findings) {
             }
         }
         if hosts.len() > MAX_HOSTS {
-            let message = format!("{} hosts; a port has at most {MAX_HOSTS}", hosts.len());
+            let message = format!("too many hosts: {}; the limit is {MAX_HOSTS} per port", hosts.len());
             findings.add(&format!("{path}.hosts"), TOO_LARGE, message);
         }
-        // Port 0 stands for a new port each time.
+        // Each listener with port 0 is assigned a different port.
         if *port != 0 && !seen.insert((address, port, *protocol == Protocol::Udp)) {
             let message = format!("port {port} is listed twice for the same address");
             findings.add(&format!("{path}.port"), DUPLICATE, message);
         }
         match (proxy_protocol, trusted_proxies.is_empty()) {
-            // With `off`, trusted proxies may still name their clients in `X-Forwarded-…`.
+            // With `off`, trusted proxies may still report the client address in `X-Forwarded-…`.
             (ProxyMode::Off, _) | (ProxyMode::Accept | ProxyMode::Require, false) => {}
             (ProxyMode::Accept | ProxyMode::Require, true) => findings
-                .add(&format!("{path}.proxy_protocol"), MISSING, "nobody is trusted to send PROXY headers")
-                .help("name the balancers: `trusted_proxies = [\"10.0.0.0/8\"]`"),
+                .add(
+                    &format!("{path}.proxy_protocol"),
+                    MISSING,
+                    "`proxy_protocol` requires `trusted_proxies`",
+                )
+                .help("list the load balancers: `trusted_proxies = [\"10.0.0.0/8\"]`"),
         }
         let is_same_on_udp = |other: &Listen| {
             other.protocol == Protocol::Udp && (other.port, other.address) == (*port, *address)
@@ -85,33 +89,29 @@ pub(super) fn validate(listen: &[Listen], findings: &mut Findings) {
             findings.add(&format!("{path}.tls.http3"), DUPLICATE, message);
         }
         if *proxy_protocol == ProxyMode::Require && listener.has_http3() {
-            let message = "HTTP/3 comes without PROXY headers, and this port requires them";
+            let message = "HTTP/3 does not support PROXY headers, but this port requires them";
             findings.add(&format!("{path}.tls.http3"), CONTRADICTION, message);
         }
         validate_socket(&format!("{path}.socket"), socket, findings);
         if *redirect_https != RedirectHttps::Off {
             let path = format!("{path}.redirect_https");
             if *protocol != Protocol::Http || tls.is_some() {
-                let message = "only a port of HTTP without TLS sends its clients to https";
+                let message = "`redirect_https` applies only to HTTP ports without TLS";
                 findings.add(&path, CONTRADICTION, message);
             }
             let is_https = |listen: &Listen| listen.protocol == Protocol::Http && listen.tls.is_some();
             if *redirect_https == RedirectHttps::On && !listen.iter().any(is_https) {
                 findings
-                    .add(&path, MISSING, "no port of this app ends TLS, so nobody knows where https is")
-                    .help("listen on \"https:443\" too, or name the port: `redirect_https = 443`");
+                    .add(&path, MISSING, "this app has no HTTPS port to redirect to")
+                    .help("listen on \"https:443\" too, or specify the port: `redirect_https = 443`");
             }
         }
         if let Some(tls) = tls {
             validate_tls(&format!("{path}.tls"), tls, *protocol, findings);
             if tls.acme && hosts.is_empty() {
                 findings
-                    .add(
-                        &format!("{path}.tls"),
-                        MISSING,
-                        "certificates are made for names, and there is none",
-                    )
-                    .help("name the hosts: `hosts = [\"shop.example\"]`");
+                    .add(&format!("{path}.tls"), MISSING, "`acme` requires at least one host name")
+                    .help("add the hosts: `hosts = [\"shop.example\"]`");
             }
         }
     }
@@ -138,42 +138,39 @@ fn validate_tls(path: &str, tls: &Tls, protocol: Protocol, findings: &mut Findin
         tls;
     if *http3 && protocol != Protocol::Http {
         findings
-            .add(&format!("{path}.http3"), CONTRADICTION, "HTTP/3 is for ports of HTTP")
+            .add(&format!("{path}.http3"), CONTRADICTION, "`http3` applies only to HTTP ports")
             .help("write `\"https:443\"`, or leave `http3` out");
     }
     if [!certificate.is_empty(), *acme, *internal].into_iter().filter(|is| *is).count() > 1 {
         findings
-            .add(
-                path,
-                CONTRADICTION,
-                "certificates are named, ordered or signed by the fleet, and not two of these",
-            )
-            .help("leave one of `certificate`, `acme` and `internal`");
+            .add(path, CONTRADICTION, "`certificate`, `acme` and `internal` are mutually exclusive")
+            .help("keep only one of `certificate`, `acme` and `internal`");
     }
     if certificate.len() > MAX_CERTIFICATES {
-        let message = format!("{} certificates; at most {MAX_CERTIFICATES} are named", certificate.len());
+        let message =
+            format!("too many certificates: {}; the limit is {MAX_CERTIFICATES}", certificate.len());
         findings.add(&format!("{path}.certificate"), TOO_LARGE, message);
     }
     for entry in certificate {
         match entry {
             Certificate::Named(name) if !is_file_name(name.strip_prefix("secret:").unwrap_or(name)) => findings
-                .add(&format!("{path}.certificate"), WRONG_VALUE, format!("`{name}` is not a certificate's name"))
+                .add(&format!("{path}.certificate"), WRONG_VALUE, format!("`{name}` is not a valid certificate name"))
                 .help("write the name of a file in the node's directory without `.pem`, `secret:NAME`, or `{ cert = \"/…\", key = \"/…\" }`"),
             Certificate::Named(_) => {}
             Certificate::Files(files) if files.cert.is_empty() || files.key.is_empty() => findings
-                .add(&format!("{path}.certificate"), WRONG_VALUE, "a certificate is in a file, and so is its key")
+                .add(&format!("{path}.certificate"), WRONG_VALUE, "`cert` and `key` must not be empty")
                 .help("write `{ cert = \"/etc/tls/web.pem\", key = \"/etc/tls/web.key\" }`"),
             Certificate::Files(_) => {}
         }
     }
     if client_ca.as_ref().is_some_and(String::is_empty) {
-        findings.add(&format!("{path}.client_ca"), WRONG_VALUE, "authorities are in a file, or have a name");
+        findings.add(&format!("{path}.client_ca"), WRONG_VALUE, "`client_ca` must be a file path or a name");
     }
     if client_crl.as_ref().is_some_and(String::is_empty) {
         findings.add(
             &format!("{path}.client_crl"),
             WRONG_VALUE,
-            "revocation lists are in a file, or have a name",
+            "`client_crl` must be a file path or a name",
         );
     }
     let needs_ca =
@@ -181,22 +178,26 @@ fn validate_tls(path: &str, tls: &Tls, protocol: Protocol, findings: &mut Findin
     for (field, _) in needs_ca.into_iter().filter(|(_, is_set)| *is_set && client_ca.is_none()) {
         findings
             .add(&format!("{path}.{field}"), MISSING, format!("`{field}` has no effect without `client_ca`"))
-            .help("name the CA of the clients: `client_ca = \"secret:staff-ca\"`");
+            .help("set the CA for client certificates: `client_ca = \"secret:staff-ca\"`");
     }
     for name in alpn {
         if !ALPN_BYTES.contains(&name.len()) {
-            let message = format!("`{name}` is not the name of a protocol: 1 to 255 bytes");
+            let message = format!("`{name}` is not a valid ALPN protocol name: expected 1 to 255 bytes");
             findings.add(&format!("{path}.alpn"), WRONG_VALUE, message);
         }
         if protocol == Protocol::Http && !["h2", "http/1.1"].contains(&name.as_str()) {
             findings
-                .add(&format!("{path}.alpn"), WRONG_VALUE, format!("`{name}` is not spoken on an HTTP port"))
-                .help("HTTP has \"h2\" and \"http/1.1\", and `http3 = true` switches HTTP/3 on");
+                .add(
+                    &format!("{path}.alpn"),
+                    WRONG_VALUE,
+                    format!("`{name}` is not supported on an HTTP port"),
+                )
+                .help("HTTP ports support \"h2\" and \"http/1.1\"; `http3 = true` enables HTTP/3");
         }
     }
 }
 
-/// Whether the text is a single part of a path, and not one that leads elsewhere.
+/// Whether the text is a single path component that cannot escape its directory.
 fn is_file_name(name: &str) -> bool {
     let is_allowed = |b: u8| b.is_ascii_alphanumeric() || b"-_.*".contains(&b);
     (1..=200).contains(&name.len()) && !name.starts_with('.') && name.bytes().all(is_allowed)

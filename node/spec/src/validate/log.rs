@@ -1,4 +1,4 @@
-//! Checks the access log.
+//! Validates access log settings.
 
 use std::path::Path;
 
@@ -11,9 +11,9 @@ use crate::{
     diagnostic::{CONTRADICTION, OUT_OF_RANGE, TOO_LARGE, WRONG_VALUE},
 };
 
-/// Largest number of header fields in a line. Every request is searched for each.
+/// Largest number of headers in a log line. Each one is looked up in every request.
 const MAX_HEADERS: usize = 20;
-/// Header fields that hold what proves who a client is. Whoever reads a log could use it.
+/// Headers that carry credentials, which anyone with access to the log could reuse.
 const SENSITIVE_HEADERS: [&str; 4] = ["authorization", "proxy-authorization", "cookie", "set-cookie"];
 
 pub(super) fn validate(log: &Log, findings: &mut Findings) {
@@ -22,26 +22,26 @@ pub(super) fn validate(log: &Log, findings: &mut Findings) {
     let is_fixed = matches!(format, LogFormat::Common | LogFormat::Combined);
     for (path, is_set) in [("log.fields", !fields.is_empty()), ("log.headers", !headers.is_empty())] {
         if is_fixed && is_set {
-            let message = "the lines of this format always have the same fields";
+            let message = "this log format has a fixed set of fields";
             findings.add(path, CONTRADICTION, message).help("write `format = \"json\"` or `\"logfmt\"`");
         }
     }
     if headers.len() > MAX_HEADERS {
-        let message = format!("{} header fields; at most {MAX_HEADERS}", headers.len());
+        let message = format!("too many headers: {}; the limit is {MAX_HEADERS}", headers.len());
         findings.add("log.headers", TOO_LARGE, message);
     }
     for (index, name) in headers.iter().enumerate() {
         let path = format!("log.headers[{index}]");
         if !is_token(name) {
-            findings.add(&path, WRONG_VALUE, format!("`{name}` is not the name of a header field"));
+            findings.add(&path, WRONG_VALUE, format!("`{name}` is not a valid header name"));
         } else if SENSITIVE_HEADERS.iter().any(|secret| name.eq_ignore_ascii_case(secret)) {
-            findings.add(&path, WRONG_VALUE, format!("`{name}` holds secrets, which do not belong in a log"));
+            findings.add(&path, WRONG_VALUE, format!("`{name}` contains credentials and must not be logged"));
         }
     }
     validate_output(output, findings);
 }
 
-/// Checks a share of all requests.
+/// Checks that a sampling rate is from 0 to 1.
 pub(super) fn validate_sample_rate(path: &str, rate: f64, findings: &mut Findings) {
     if !(0.0..=1.0).contains(&rate) {
         let message = format!("`{path}` must be from 0 to 1, not {rate}");
@@ -56,15 +56,15 @@ fn validate_output(output: &LogOutput, findings: &mut Findings) {
         LogOutput::File(name) => {
             if !name.split('.').all(is_identifier) {
                 let message =
-                    format!("`{name}` is not the name of a file: write letters, digits, `.`, `_` and `-`");
-                let help = "the file is made in the directory that `[log] directory` of the node names";
+                    format!("`{name}` is not a valid file name: use letters, digits, `.`, `_` and `-`");
+                let help = "the file is created in the node's `[log] directory`";
                 findings.add(path, WRONG_VALUE, message).help(help);
             }
         }
         LogOutput::SyslogUdp(to) | LogOutput::SyslogTcp(to) => address::validate(path, to, findings),
         LogOutput::SyslogUnix(file) => {
             if !Path::new(file).is_absolute() {
-                findings.add(path, WRONG_VALUE, format!("`{file}` is not a path from `/` on"));
+                findings.add(path, WRONG_VALUE, format!("`{file}` is not an absolute path"));
             }
         }
     }

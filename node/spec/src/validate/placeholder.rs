@@ -1,4 +1,4 @@
-//! Finds placeholders that nothing expands, and that would be sent as literal text.
+//! Finds placeholders that are not expanded, and would be sent as literal text.
 //!
 //! Braces are a placeholder only around a name, so JSON such as `{"a":1}` is text.
 
@@ -35,8 +35,8 @@ enum TextContext {
     Replacement,
 }
 
-/// Returns the placeholders of a spec that are not expanded. [`validate`](super::validate) refuses them; a spec that an
-/// earlier version has stored keeps serving, and sends them as they are written.
+/// Returns the placeholders of a spec that are not expanded. [`validate`](super::validate) rejects them; a spec that an
+/// earlier version stored keeps serving, and sends them literally.
 pub fn unknown_placeholders(spec: &AppSpec) -> Vec<Violation> {
     let mut findings = Findings::default();
     validate(spec, &mut findings);
@@ -110,7 +110,7 @@ fn check(path: &str, text: &str, context: TextContext, findings: &mut Findings) 
     for (written, name) in braced.chain(variables) {
         let (message, help) = match context {
             _ if is_group_number(name) => (
-                format!("`{written}` refers to a group, but nothing is captured here"),
+                format!("`{written}` refers to a capture group, but nothing is captured here"),
                 "groups are expanded only in `rewrite.replace`, from `rewrite.regex`".to_owned(),
             ),
             TextContext::RequestHeader => (
@@ -130,7 +130,7 @@ fn check(path: &str, text: &str, context: TextContext, findings: &mut Findings) 
     }
 }
 
-/// Checks that every group in a replacement exists. One that does not would be replaced by nothing.
+/// Checks that every capture group in a replacement exists. A missing group would expand to the empty string.
 fn check_groups(path: &str, pattern: &str, replacement: &str, findings: &mut Findings) {
     if !replacement.contains('$') {
         return;
@@ -199,7 +199,7 @@ fn is_group_number(name: &str) -> bool {
     matches!(name.as_bytes(), [b'1'..=b'9'])
 }
 
-/// The placeholder that a name stands for, in any case or in the words of another proxy.
+/// Returns the placeholder that a name refers to, ignoring case and accepting the names that other proxies use.
 fn lookup_placeholder(name: &str) -> Option<&'static str> {
     let name = name.trim().to_ascii_lowercase().replace('-', "_");
     let found = SYNONYMS.iter().find(|(ours, others)| bare(ours) == name || others.contains(&name.as_str()));
@@ -210,7 +210,7 @@ fn nearest(name: &str) -> &'static str {
     // Caddy writes `{http.request.host}`.
     lookup_placeholder(name.rsplit('.').next().unwrap_or(name)).unwrap_or_else(|| {
         let score = |placeholder: &&str| similarity(name, bare(placeholder));
-        placeholders().max_by(|a, b| score(a).total_cmp(&score(b))).expect("there are placeholders")
+        placeholders().max_by(|a, b| score(a).total_cmp(&score(b))).expect("the list is not empty")
     })
 }
 

@@ -1,4 +1,4 @@
-//! Checks probes: their names, the fields that each type may have, and the port they enter at.
+//! Validates probes: their names, the fields that each type allows, and the port that they connect to.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -12,15 +12,15 @@ use crate::{
     diagnostic::{CONTRADICTION, DUPLICATE, MISSING, TOO_LARGE, UNKNOWN_NAME, WRONG_VALUE},
 };
 
-/// Largest number of probes. Every node runs each of them for as long as the app is there.
+/// Largest number of probes. Every node runs each of them for as long as it runs the app.
 const MAX_PROBES: usize = 16;
-/// Longest text to send or to look for, in bytes. It stays in memory with every generation.
+/// Longest text to send or to match, in bytes. Every generation keeps it in memory.
 const MAX_TEXT_BYTES: usize = 4_096;
 const MAX_ARGUMENTS: usize = 64;
 
 pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
     if spec.probe.len() > MAX_PROBES {
-        let message = format!("{} probes; an app has at most {MAX_PROBES}", spec.probe.len());
+        let message = format!("too many probes: {}; the limit is {MAX_PROBES}", spec.probe.len());
         findings.add("probe", TOO_LARGE, message);
     }
     let mut names = BTreeSet::new();
@@ -47,7 +47,8 @@ fn validate_probe(at: &str, probe: &Probe, listen: &[Listen], findings: &mut Fin
     findings.check_range(&field("fall"), probe.fall, 1..=MAX_THRESHOLD);
     for (name, text) in [("send", &probe.send), ("body", &probe.body), ("service", &probe.service)] {
         if text.len() > MAX_TEXT_BYTES {
-            let message = format!("{} bytes; a probe's `{name}` has at most {MAX_TEXT_BYTES}", text.len());
+            let message =
+                format!("the probe's `{name}` is {} bytes long; the limit is {MAX_TEXT_BYTES}", text.len());
             findings.add(&field(name), TOO_LARGE, message);
         }
     }
@@ -60,7 +61,7 @@ fn validate_probe(at: &str, probe: &Probe, listen: &[Listen], findings: &mut Fin
     validate_port(at, probe, listen, findings);
 }
 
-/// Refuses fields that belong to another type of probe, because they would be ignored silently.
+/// Rejects fields that belong to another type of probe, because they would be silently ignored.
 fn reject_inapplicable_fields(at: &str, probe: &Probe, findings: &mut Findings) {
     use ProbeType::{Command, Grpc, Http, Tcp};
     let default = Probe::default();
@@ -74,53 +75,53 @@ fn reject_inapplicable_fields(at: &str, probe: &Probe, findings: &mut Findings) 
         ("command", !probe.command.is_empty(), &[Command]),
     ] {
         if is_set && !types.contains(&probe.ask) {
-            let message = format!("`{name}` says nothing to a probe of type `{}`", type_name(probe.ask));
+            let message = format!("`{name}` does not apply to a probe of type `{}`", type_name(probe.ask));
             let hints: Vec<_> =
                 types.iter().map(|probe_type| format!("`type = \"{}\"`", type_name(*probe_type))).collect();
             findings
                 .add(&format!("{at}.{name}"), CONTRADICTION, message)
-                .help(&format!("it is for {}", hints.join(", ")));
+                .help(&format!("it applies to {}", hints.join(", ")));
         }
     }
 }
 
-/// Checks the port that the probe enters at.
+/// Checks the port that the probe connects to.
 fn validate_port(at: &str, probe: &Probe, listen: &[Listen], findings: &mut Findings) {
     let needs_http = probe.ask == ProbeType::Http;
     let is_compatible = |listen: &&Listen| match listen.protocol {
         Protocol::Http => true,
         Protocol::Tcp => !needs_http,
-        // Probes are connections. One of type `command` can ask over UDP by itself.
+        // Probes need a connection, but a `command` probe can send UDP itself.
         Protocol::Udp => probe.ask == ProbeType::Command,
     };
     match probe.port {
         None if listen.iter().any(|listen| is_compatible(&listen)) || listen.is_empty() => {}
         None if listen.iter().all(|listen| listen.protocol == Protocol::Udp) => {
-            let message = "a probe connects, and every port of this app is UDP";
+            let message = "this probe type needs a TCP connection, but every port of this app is UDP";
             findings
                 .add(&format!("{at}.type"), CONTRADICTION, message)
-                .help("write `type = \"command\"`, with a program that asks over UDP");
+                .help("write `type = \"command\"`, with a program that probes over UDP");
         }
         None => {
-            let message = "an HTTP probe needs an HTTP port, and no port of this app is one";
+            let message = "an HTTP probe needs an HTTP port, but this app has none";
             findings.add(&format!("{at}.type"), CONTRADICTION, message).help("write `type = \"tcp\"`");
         }
         Some(port)
             if listen.iter().any(|listen| listen.port == port && port != 0 && is_compatible(&listen)) => {}
         Some(port) => match listen.iter().find(|listen| listen.port == port && port != 0) {
             Some(listen) if listen.protocol == Protocol::Udp => {
-                let message = format!("port {port} is UDP, and a probe of this type connects");
+                let message = format!("port {port} is UDP, but this probe type needs a TCP connection");
                 findings.add(&format!("{at}.port"), CONTRADICTION, message);
             }
             Some(_) => {
-                let message = format!("port {port} is plain TCP, and this is an HTTP probe");
+                let message = format!("port {port} is plain TCP, but this is an HTTP probe");
                 findings.add(&format!("{at}.port"), CONTRADICTION, message);
             }
             None => {
                 let message = format!("the app does not listen on port {port}");
                 findings
                     .add(&format!("{at}.port"), UNKNOWN_NAME, message)
-                    .help("name one of `listen`, or leave `port` out");
+                    .help("use a port from `listen`, or leave `port` out");
             }
         },
     }
@@ -129,11 +130,11 @@ fn validate_port(at: &str, probe: &Probe, listen: &[Listen], findings: &mut Find
 fn validate_command(at: &str, command: &[String], findings: &mut Findings) {
     let Some(program) = command.first() else {
         findings
-            .add(at, MISSING, "the probe names no command")
-            .help("write `command = [\"smoke\"]`, a file of the node's `[probes] commands` folder");
+            .add(at, MISSING, "the probe has no command")
+            .help("write `command = [\"smoke\"]`, a file in the node's `[probes] commands` folder");
         return;
     };
-    // A spec can only name one of the node's own programs, and nothing else.
+    // A spec may run only programs from the node's probe directory.
     let plain = program.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.'));
     if program.is_empty() || program.starts_with('.') || !plain {
         let message = format!("`{program}` is not the name of a file in the node's probe folder");
@@ -141,7 +142,9 @@ fn validate_command(at: &str, command: &[String], findings: &mut Findings) {
     }
     let bytes: usize = command.iter().map(String::len).sum();
     if command.len() > MAX_ARGUMENTS || bytes > MAX_TEXT_BYTES {
-        let message = format!("at most {MAX_ARGUMENTS} arguments of {MAX_TEXT_BYTES} bytes together");
+        let message = format!(
+            "the command is limited to {MAX_ARGUMENTS} arguments and {MAX_TEXT_BYTES} bytes in total"
+        );
         findings.add(at, TOO_LARGE, message);
     }
     if command.iter().any(|argument| argument.contains('\0')) {

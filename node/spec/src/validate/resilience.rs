@@ -1,4 +1,4 @@
-//! Checks the rules for targets and requests that fail.
+//! Validates concurrency and rate limits, outlier detection, the circuit breaker and retries.
 
 use std::time::Duration;
 
@@ -11,26 +11,25 @@ use crate::{
 
 /// Largest number of attempts. More would only make a failure slower.
 const MAX_ATTEMPTS: u32 = 10;
-/// Largest number of additional targets to ask. More would be an attack on targets that are slow already.
+/// Largest number of hedged requests. More would overload targets that are already slow.
 const MAX_HEDGES: u32 = 3;
-/// Longest pause between attempts. A request that waits longer has lost its client.
+/// Longest backoff between attempts. Clients would give up during a longer one.
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
 /// Shortest window for counting errors: ten buckets of at least ten milliseconds.
 const MIN_WINDOW: Duration = Duration::from_millis(100);
 const MAX_WINDOW: Duration = Duration::from_secs(3600);
 
-/// Longest wait for room. A client that has to wait longer is gone.
+/// Longest time that a request may be queued for free capacity. Clients would give up during a longer wait.
 const MAX_PENDING_TIMEOUT: Duration = Duration::from_secs(300);
 /// Largest rate, in requests per second: one each microsecond.
 const MAX_RATE: u32 = 1_000_000;
-/// Largest number of clients to remember. Each takes 16 bytes.
+/// Largest number of rate limit keys to track. Each takes 16 bytes.
 const MAX_RATE_KEYS: u32 = 10_000_000;
 
 pub(super) fn concurrency_limits(pending_timeout: Duration, soft: u32, hard: u32, findings: &mut Findings) {
     findings.check_duration_or_off("limits.pending_timeout", pending_timeout, MAX_PENDING_TIMEOUT);
     if hard != 0 && soft > hard {
-        let message =
-            format!("`target_soft` ({soft}) is more than `target_hard` ({hard}), which comes first");
+        let message = format!("`target_soft` ({soft}) must not be more than `target_hard` ({hard})");
         findings.add("limits.target_soft", CONTRADICTION, message);
     }
 }
@@ -44,7 +43,7 @@ pub(super) fn rate_limit(rate: Option<&Rate>, findings: &mut Findings) {
     if let RateKey::Header(name) = key
         && !is_token(name)
     {
-        let message = format!("`{name}` is not the name of a header field");
+        let message = format!("`{name}` is not a valid header name");
         findings.add("limits.rate.key", WRONG_VALUE, message);
     }
 }
@@ -73,7 +72,7 @@ pub(super) fn retry(retry: &Retry, timeouts: &Timeouts, findings: &mut Findings)
         if let RetryOn::Status(status) = on
             && !(400..=599).contains(status)
         {
-            let message = format!("a status that is tried again is from 400 to 599, not {status}");
+            let message = format!("a status code to retry on must be from 400 to 599, not {status}");
             findings.add(&format!("retry.on[{index}]"), OUT_OF_RANGE, message);
         }
     }

@@ -1,4 +1,4 @@
-//! Refuses rollouts that could never finish, and settings that would have no effect.
+//! Rejects rollouts that could never finish, and settings that would have no effect.
 
 use super::{MAX_DURATION, MIN_DURATION, findings::Findings};
 use crate::{
@@ -7,9 +7,9 @@ use crate::{
     units::format_duration,
 };
 
-/// Largest number of steps. Each one has to be baked.
+/// Largest number of steps. Each step adds a bake period.
 const MAX_STEPS: usize = 100;
-/// Largest number of requests to judge by. Most apps would never get more.
+/// Largest value of `abort_on.min_requests`. Most apps would never receive more.
 const MAX_REQUESTS: u32 = 1_000_000;
 
 pub(super) fn validate(rollout: &Rollout, target_count: usize, findings: &mut Findings) {
@@ -76,16 +76,16 @@ fn steps(steps: &[u8], findings: &mut Findings) {
     let in_range = steps.iter().all(|step| (1..=100).contains(step));
     if steps.len() > MAX_STEPS || !in_range {
         findings
-            .add("rollout.steps", OUT_OF_RANGE, "`steps` are shares of traffic from 1 to 100 percent")
+            .add("rollout.steps", OUT_OF_RANGE, "`steps` must be traffic percentages from 1 to 100")
             .help("for example `steps = [5, 25, 50, 100]`");
     } else if !is_increasing || steps.last() != Some(&100) {
         findings
-            .add("rollout.steps", CONTRADICTION, "`steps` must rise, and the last one must be 100")
+            .add("rollout.steps", CONTRADICTION, "`steps` must increase, and the last one must be 100")
             .help("for example `steps = [5, 25, 50, 100]`");
     }
 }
 
-/// Refuses settings that the strategy ignores, so that nobody relies on them.
+/// Rejects settings that the strategy ignores, so that users do not rely on them.
 fn strategy(rollout: &Rollout, findings: &mut Findings) {
     let name = match rollout.strategy {
         RolloutStrategy::Rolling => "rolling",

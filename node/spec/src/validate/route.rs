@@ -1,4 +1,4 @@
-//! Checks routes: their names, their conditions, and where they lead.
+//! Validates routes: their names, match conditions and actions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,19 +17,23 @@ use crate::{
 mod actions;
 mod cel_expr;
 
-/// Largest number of routes. Each is a label of metrics, and they are tried in order.
+/// Largest number of routes. Each is a metric label value, and they are matched in order.
 const MAX_ROUTES: usize = 1_000;
-/// Largest number of regular expressions. Each is compiled, and tried on every request that gets that far.
+/// Largest number of regular expressions. Each is compiled, and evaluated for every request that reaches its route.
 const MAX_PATTERNS: usize = 200;
 const MAX_PATTERN_BYTES: usize = 1024;
 const MAX_PROGRAM_BYTES: usize = 128 * 1024;
-/// Largest body of a request that is copied, in bytes.
+/// Largest body of a mirrored request, in bytes.
 const MAX_MIRROR_BODY_BYTES: u64 = 1 << 20;
 
 pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
     let routes = &spec.route;
     if routes.len() > MAX_ROUTES {
-        findings.add("route", TOO_LARGE, format!("{} routes; an app has at most {MAX_ROUTES}", routes.len()));
+        findings.add(
+            "route",
+            TOO_LARGE,
+            format!("too many routes: {}; the limit is {MAX_ROUTES}", routes.len()),
+        );
     }
     actions::validate_app_headers(spec, findings);
     let is_http = spec.listen.iter().any(|listen| listen.protocol == Protocol::Http);
@@ -62,13 +66,14 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
         actions::validate(&path, route, findings);
     }
     if patterns > MAX_PATTERNS {
-        let message = format!("{patterns} patterns in all routes; an app has at most {MAX_PATTERNS}");
+        let message =
+            format!("too many regular expressions in routes: {patterns}; the limit is {MAX_PATTERNS}");
         findings.add("route", TOO_LARGE, message);
     }
 }
 
-/// Checks a route of an app with TCP ports only. Its only condition can be the name in a TLS hello, and it must lead to
-/// a pool.
+/// Checks a route of an app that has only TCP ports. It can match only on the SNI of the TLS ClientHello, and must
+/// forward to a pool.
 fn validate_sni_route(path: &str, route: &Route, findings: &mut Findings) {
     let Route { name, matches, pool, .. } = route;
     let host_only = Match { host: matches.host.clone(), ..Match::default() };
@@ -77,19 +82,19 @@ fn validate_sni_route(path: &str, route: &Route, findings: &mut Findings) {
             .add(
                 &format!("{path}.match"),
                 CONTRADICTION,
-                "every port of this app is TCP, and there a route has the name of a TLS client to go by",
+                "every port of this app is TCP, so a route must match on the TLS server name (SNI) and nothing else",
             )
-            .help("write `match = { host = [\"a.example\"] }` alone, or `listen = [\"http:8080\"]`");
+            .help("write only `match = { host = [\"a.example\"] }`, or use `listen = [\"http:8080\"]`");
     }
     let plain =
         Route { name: name.clone(), matches: matches.clone(), pool: pool.clone(), ..Route::default() };
     if *route != plain {
-        let message = "every port of this app is TCP, and there a route leads to a pool and changes nothing";
+        let message = "every port of this app is TCP, so a route can only forward to a pool";
         findings.add(path, CONTRADICTION, message);
     }
 }
 
-/// Checks that a route leads to one place only; without any, that is the default pool.
+/// Checks that a route has at most one action. Without any, it forwards to the default pool.
 fn validate_action(path: &str, route: &Route, spec: &AppSpec, findings: &mut Findings) {
     let Route { pool, split, sticky, respond, redirect, mirror, .. } = route;
     let actions: Vec<&str> = [
@@ -103,13 +108,13 @@ fn validate_action(path: &str, route: &Route, spec: &AppSpec, findings: &mut Fin
     .collect();
     match actions.as_slice() {
         [] if spec.targets.is_empty() && !spec.pool.contains_key(DEFAULT_POOL) => findings
-            .add(path, MISSING, "the route leads nowhere, for the app has no `targets`")
-            .help("name one of `pool`, `split`, `respond` and `redirect`"),
+            .add(path, MISSING, "the route has no action, and the app has no default `targets`")
+            .help("set one of `pool`, `split`, `respond` and `redirect`"),
         [] => {}
         [_] => {}
         [first, second, ..] => {
             let message =
-                format!("`{first}` and `{second}` exclude each other: a route leads to one of them");
+                format!("`{first}` and `{second}` are mutually exclusive: a route has only one action");
             findings.add(&format!("{path}.{second}"), CONTRADICTION, message);
         }
     }
@@ -127,17 +132,17 @@ fn validate_action(path: &str, route: &Route, spec: &AppSpec, findings: &mut Fin
     if let Some(on) = sticky {
         super::balance::hash_on(&format!("{path}.sticky"), on, findings);
         if split.is_empty() {
-            let message = "without a `split` there is nothing to stay with";
+            let message = "`sticky` has no effect without `split`";
             findings.add(&format!("{path}.sticky"), CONTRADICTION, message);
         }
     }
     if let Some(Mirror { pool, percent, max_body_size }) = mirror {
-        // A mirror that is written as a name alone has no field `pool` in the text.
+        // A mirror in short form has no `pool` field in the source text.
         check_pool_exists(&format!("{path}.mirror"), pool, spec, findings);
         findings.check_range(&format!("{path}.mirror.percent"), *percent, 0..=100);
         if *max_body_size > MAX_MIRROR_BODY_BYTES {
             let message = format!(
-                "copies of bodies are kept in memory: at most {}, not {}",
+                "mirrored bodies are buffered in memory: `max_body_size` must be at most {}, not {}",
                 format_size(MAX_MIRROR_BODY_BYTES),
                 format_size(*max_body_size)
             );
@@ -146,31 +151,32 @@ fn validate_action(path: &str, route: &Route, spec: &AppSpec, findings: &mut Fin
     }
 }
 
-/// Checks a route for CONNECT: it must lead to a target, and such a request must be able to meet its conditions.
+/// Checks a CONNECT route: it must forward to a target, and its conditions must be able to match a CONNECT request.
 fn validate_connect(path: &str, route: &Route, spec: &AppSpec, findings: &mut Findings) {
     let Route { matches, respond, redirect, mirror, .. } = route;
     let path = format!("{path}.connect");
     let others =
         [("respond", respond.is_some()), ("redirect", redirect.is_some()), ("mirror", mirror.is_some())];
     for (other, _) in others.into_iter().filter(|(_, is_set)| *is_set) {
-        let message = format!("`connect` and `{other}` exclude each other: a tunnel leads to one target");
+        let message =
+            format!("`connect` and `{other}` are mutually exclusive: a tunnel goes to a single target");
         findings
             .add(&path, CONTRADICTION, message)
-            .help("write a route of its own for CONNECT, with a `pool` or a `split`");
+            .help("add a separate route for CONNECT, with a `pool` or a `split`");
     }
     if matches.path.is_some() || matches.path_prefix.is_some() || matches.path_regex.is_some() {
         findings
-            .add(&path, CONTRADICTION, "a CONNECT names a host and a port, and no path that could match")
-            .help("go by `host`, or write a route of its own for CONNECT");
+            .add(&path, CONTRADICTION, "a CONNECT request has no path, so a path condition never matches")
+            .help("match on `host`, or add a separate route for CONNECT");
     }
     if !matches.methods.is_empty() && !matches.methods.iter().any(|method| method == "CONNECT") {
         findings
-            .add(&path, CONTRADICTION, "`match.methods` leaves CONNECT out, so that it takes none")
+            .add(&path, CONTRADICTION, "`match.methods` does not include CONNECT, so `connect` has no effect")
             .help("write `methods = [\"CONNECT\"]`, or leave `methods` or `connect` out");
     }
     if spec.upstream.protocol == UpstreamProtocol::Http2 {
         findings
-            .add(&path, CONTRADICTION, "targets are asked in HTTP/2, in which no CONNECT is sent")
+            .add(&path, CONTRADICTION, "CONNECT is not supported with HTTP/2 to targets")
             .help("write `upstream.protocol = \"http1\"`");
     }
 }
@@ -198,7 +204,7 @@ fn validate_match(path: &str, matches: &Match, findings: &mut Findings) -> usize
     }
     for (field, value) in [("path", exact), ("path_prefix", path_prefix)] {
         let Some(value) = value else { continue };
-        let query = value.contains('?').then_some("a query (`?`) is no part of it");
+        let query = value.contains('?').then_some("it must not contain a query (`?`)");
         let field_path = format!("{path}.{field}");
         if let Some(reason) = path_error(value).or(query) {
             let message = format!("`{value}` is not a path: {reason}");
@@ -216,7 +222,7 @@ fn validate_match(path: &str, matches: &Match, findings: &mut Findings) -> usize
     ];
     let mut paths = paths.into_iter().filter(|(_, is_set)| *is_set).map(|(name, _)| name);
     if let (Some(first), Some(second)) = (paths.next(), paths.next()) {
-        let message = format!("`{first}` and `{second}` exclude each other");
+        let message = format!("`{first}` and `{second}` are mutually exclusive");
         findings.add(&format!("{path}.{second}"), CONTRADICTION, message);
     }
     for (index, method) in methods.iter().enumerate() {
@@ -225,7 +231,7 @@ fn validate_match(path: &str, matches: &Match, findings: &mut Findings) -> usize
             let message = format!("`{method}` is not a method such as \"GET\"");
             let help = match method.to_ascii_uppercase() {
                 upper if upper != *method => format!("write \"{upper}\""),
-                _ => "leave `methods` out for all of them".to_owned(),
+                _ => "leave `methods` out to match all methods".to_owned(),
             };
             findings.add(&format!("{path}.methods[{index}]"), WRONG_VALUE, message).help(&help);
         }
@@ -236,7 +242,7 @@ fn validate_match(path: &str, matches: &Match, findings: &mut Findings) -> usize
         validate_regex(&format!("{path}.path_regex"), pattern, findings);
     }
     for name in headers.keys().filter(|name| !is_token(name)) {
-        let message = format!("`{name}` is not the name of a field");
+        let message = format!("`{name}` is not a valid header name");
         findings
             .add(&format!("{path}.headers.{name}"), WRONG_VALUE, message)
             .help("write it as `x-beta`, without a colon or spaces");
@@ -245,7 +251,8 @@ fn validate_match(path: &str, matches: &Match, findings: &mut Findings) -> usize
         if let ValueMatch::Exact(value) = value
             && value.trim() != value
         {
-            let message = format!("`{name}` is never this: a value comes without the space around it");
+            let message =
+                format!("this never matches `{name}`: header values have no leading or trailing whitespace");
             findings
                 .add(&format!("{path}.headers.{name}"), WRONG_VALUE, message)
                 .help(&format!("write \"{}\"", value.trim()));
@@ -258,14 +265,14 @@ fn validate_match(path: &str, matches: &Match, findings: &mut Findings) -> usize
             .add(
                 &format!("{path}.query.{name}"),
                 WRONG_VALUE,
-                format!("`{name}` is not the name of a parameter"),
+                format!("`{name}` is not a valid query parameter name"),
             )
             .help(&format!("write `query = {{ {bare} = \"{value}\" }}`"));
     }
     if let Some(source) = expr
         && let Err(reason) = cel_expr::check(source)
     {
-        findings.add(&format!("{path}.expr"), WRONG_VALUE, format!("this is not a rule: {reason}"));
+        findings.add(&format!("{path}.expr"), WRONG_VALUE, format!("invalid CEL expression: {reason}"));
     }
     patterns
         + validate_value_matches(&format!("{path}.headers"), headers, findings)
@@ -293,7 +300,10 @@ fn validate_value_matches(
 /// Checks a regular expression with the same limits as the proxy, which compiles it again.
 fn validate_regex(path: &str, pattern: &str, findings: &mut Findings) {
     if pattern.len() > MAX_PATTERN_BYTES {
-        let message = format!("the pattern has {} bytes; at most {MAX_PATTERN_BYTES}", pattern.len());
+        let message = format!(
+            "the regular expression is {} bytes long; the limit is {MAX_PATTERN_BYTES}",
+            pattern.len()
+        );
         findings.add(path, TOO_LARGE, message);
         return;
     }
@@ -304,15 +314,19 @@ fn validate_regex(path: &str, pattern: &str, findings: &mut Findings) {
                 .add(
                     path,
                     TOO_LARGE,
-                    format!("`{pattern}` becomes too large: at most {MAX_PROGRAM_BYTES} bytes"),
+                    format!("`{pattern}` is too large when compiled; the limit is {MAX_PROGRAM_BYTES} bytes"),
                 )
-                .help("repeat less: `{1,50}` of a large class is fifty classes");
+                .help("use fewer repetitions: `{1,50}` compiles to fifty copies of a character class");
         }
         Err(error) => {
-            // The last line of the message is the reason; the lines before it draw the place.
+            // The last line of the message is the reason; the preceding lines mark the location.
             let text = error.to_string();
             let reason = text.lines().last().unwrap_or_default().trim().trim_start_matches("error: ");
-            findings.add(path, WRONG_VALUE, format!("`{pattern}` is not a pattern: {reason}"));
+            findings.add(
+                path,
+                WRONG_VALUE,
+                format!("`{pattern}` is not a valid regular expression: {reason}"),
+            );
         }
     }
 }
@@ -325,13 +339,13 @@ pub(super) fn compile_pattern(pattern: &str) -> Result<regex::bytes::Regex, rege
         .build()
 }
 
-/// Whether the name is valid for a metric label and as a word in commands.
+/// Whether the name is valid as a metric label value and as a command-line argument.
 pub(super) fn is_route_name(name: &str) -> bool {
     (1..=63).contains(&name.len())
         && name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || matches!(b, b'-' | b'_'))
 }
 
-/// Converts a text that is no valid path to the path that clients would send in a request line.
+/// Returns a hint that rewrites an invalid path to the form that clients send in a request line.
 fn path_hint(path: &str) -> String {
     let path = path.split_once("://").map_or(path, |(_, rest)| rest.find('/').map_or("/", |at| &rest[at..]));
     let (path, query) = path.split_once('?').unwrap_or((path, ""));
@@ -348,26 +362,26 @@ fn path_hint(path: &str) -> String {
             detect_unmatchable_path(&encoded).map(|(_, hint)| hint).unwrap_or_default()
         }
         Some((name, value)) => {
-            format!("write \"{encoded}\", and `query = {{ {name} = \"{value}\" }}` beside it")
+            format!("write \"{encoded}\", and add `query = {{ {name} = \"{value}\" }}`")
         }
         None => format!("write \"{encoded}\""),
     }
 }
 
-/// Recognizes patterns of other programs, which would be compared letter by letter. Returns the reason and what to
-/// write instead.
+/// Detects wildcards and path parameters of other proxies, which would be matched literally, and dot segments. Returns
+/// the reason and a hint.
 fn detect_unmatchable_path(path: &str) -> Option<(&'static str, String)> {
     let base = path.trim_end_matches('*').trim_end_matches('/');
     let mut segments = path.split('/');
     if (path.ends_with("/*") || path.ends_with("/**")) && !base.contains('*') {
         let prefix = if base.is_empty() { "/" } else { base };
-        let hint = format!("write `path_prefix = \"{prefix}\"`, which has everything below it");
-        return Some(("`*` stands for itself", hint));
+        let hint = format!("write `path_prefix = \"{prefix}\"`, which matches everything below it");
+        return Some(("`*` is matched literally", hint));
     }
     if path.contains('*') {
         let pattern = regex::escape(path).replace("\\*\\*", "\\*").replace("\\*", ".*") + "$";
         let pattern = pattern.strip_suffix(".*$").unwrap_or(&pattern);
-        return Some(("`*` stands for itself", format!("write `path_regex = '^{pattern}'`")));
+        return Some(("`*` is matched literally", format!("write `path_regex = '^{pattern}'`")));
     }
     let is_parameter = |segment: &str| {
         segment == "*"
@@ -380,25 +394,28 @@ fn detect_unmatchable_path(path: &str) -> Option<(&'static str, String)> {
             false => regex::escape(segment),
         });
         let pattern = parts.collect::<Vec<_>>().join("/");
-        return Some(("a part of a path stands for itself", format!("write `path_regex = '^{pattern}$'`")));
+        return Some((
+            "path parameters are matched literally",
+            format!("write `path_regex = '^{pattern}$'`"),
+        ));
     }
     if segments.any(|segment| matches!(segment, "." | "..")) {
         return Some((
-            "clients resolve `.` and `..` before they ask",
+            "clients resolve `.` and `..` before they send a request",
             "write the path without them".to_owned(),
         ));
     }
     None
 }
 
-/// Returns what is wrong with a path as it is written in a request line (RFC 3986 §3.3).
+/// Returns the reason why a path is not valid in a request line (RFC 3986 §3.3), if any.
 pub(super) fn path_error(path: &str) -> Option<&'static str> {
     if !path.starts_with('/') {
         return Some("it must begin with `/`");
     }
     match path.bytes().find(|b| !b.is_ascii_graphic() || matches!(b, b'#')) {
         Some(b'#') => Some("it has a fragment (`#`)"),
-        Some(_) => Some("spaces and characters outside ASCII are percent-encoded"),
+        Some(_) => Some("spaces and non-ASCII characters must be percent-encoded"),
         None => None,
     }
 }

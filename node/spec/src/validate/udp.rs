@@ -1,4 +1,4 @@
-//! Checks what an app with UDP ports asks for: much of what connections have is not there.
+//! Validates apps with UDP ports, which do not support many connection-oriented settings.
 
 use super::Findings;
 use crate::{
@@ -6,7 +6,7 @@ use crate::{
     diagnostic::{CONTRADICTION, NOT_SUPPORTED, TOO_LARGE},
 };
 
-/// Largest number of datagrams that answer one of a client.
+/// Largest number of response datagrams per client datagram.
 const MAX_ANSWERS: u32 = 1_000;
 
 pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
@@ -19,10 +19,10 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
                 validate_listener(&path, listen, findings);
             }
             Protocol::Tcp | Protocol::Http if listen.answers > 0 => {
-                let message = "`answers` counts datagrams, and this port is not UDP";
+                let message = "`answers` applies only to UDP ports";
                 findings
                     .add(&format!("{path}.answers"), CONTRADICTION, message)
-                    .help("write `protocol = \"udp\"` beside it");
+                    .help("add `protocol = \"udp\"`");
             }
             Protocol::Tcp | Protocol::Http => {}
         }
@@ -34,27 +34,28 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
     for (path, targets) in pools.chain([("targets".to_owned(), &spec.targets)]) {
         for (index, target) in targets.iter().enumerate() {
             if target.address.starts_with("unix:") {
-                let message = "a port of this app is UDP, which does not reach socket files";
+                let message = "this app has a UDP port, which cannot forward to Unix sockets";
                 findings.add(&format!("{path}[{index}].address"), NOT_SUPPORTED, message);
             }
         }
     }
     if spec.upstream.tls.as_ref().is_some_and(|tls| tls.enabled) {
-        let message = "a port of this app is UDP, and datagrams are sent to targets as they are";
+        let message = "this app has a UDP port, which does not support TLS to targets";
         findings
             .add("upstream.tls", NOT_SUPPORTED, message)
-            .help("make two apps: one for the UDP port, and one for the others");
+            .help("split it into two apps: one for the UDP port, and one for the others");
     }
     if spec.upstream.send_proxy != SendProxy::Off {
-        let message = "a port of this app is UDP, where no PROXY header is sent";
+        let message = "this app has a UDP port, which does not support sending PROXY headers";
         findings.add("upstream.send_proxy", NOT_SUPPORTED, message);
     }
     let has_http = spec.listen.iter().any(|listen| listen.protocol == Protocol::Http);
     if !spec.route.is_empty() && !has_http {
-        let message = "a port of this app is UDP, and datagrams name no host: they all go to `targets`";
+        let message =
+            "this app has a UDP port, and datagrams have no host name to route by: they all go to `targets`";
         findings
             .add("route", CONTRADICTION, message)
-            .help("make two apps: one for the UDP port, and one with the routes");
+            .help("split it into two apps: one for the UDP port, and one with the routes");
     }
 }
 
@@ -62,22 +63,26 @@ fn validate_listener(path: &str, listen: &Listen, findings: &mut Findings) {
     let Listen { tls, proxy_protocol, trusted_proxies, hosts, answers, socket, .. } = listen;
     let mut reject = |name: &str, is_set: bool, reason: &str| {
         if is_set {
-            findings.add(&format!("{path}.{name}"), CONTRADICTION, format!("this port is UDP, and {reason}"));
+            findings.add(
+                &format!("{path}.{name}"),
+                CONTRADICTION,
+                format!("not applicable to a UDP port: {reason}"),
+            );
         }
     };
-    reject("tls", tls.is_some(), "its datagrams are passed on as they are, encrypted or not");
+    reject("tls", tls.is_some(), "datagrams are forwarded unchanged, encrypted or not");
     reject("proxy_protocol", *proxy_protocol != ProxyMode::Off, "PROXY headers are read on connections only");
-    reject("trusted_proxies", !trusted_proxies.is_empty(), "nobody names its clients");
-    reject("hosts", !hosts.is_empty(), "datagrams name no host, so no other app can share it");
+    reject("trusted_proxies", !trusted_proxies.is_empty(), "datagrams carry no forwarded client address");
+    reject("hosts", !hosts.is_empty(), "datagrams have no host name, so apps cannot share the port");
     let default = SocketOptions::default();
     let SocketOptions { backlog, nodelay, keepalive, user_timeout, receive_buffer: _, send_buffer: _ } =
         socket;
-    reject("socket.backlog", *backlog != default.backlog, "nobody waits to be accepted there");
+    reject("socket.backlog", *backlog != default.backlog, "there is no accept queue");
     reject("socket.nodelay", *nodelay != default.nodelay, "every datagram is sent at once");
-    reject("socket.keepalive", keepalive.is_some(), "there is no connection to keep");
-    reject("socket.user_timeout", *user_timeout != default.user_timeout, "nothing is acknowledged there");
+    reject("socket.keepalive", keepalive.is_some(), "there is no connection to keep alive");
+    reject("socket.user_timeout", *user_timeout != default.user_timeout, "datagrams are not acknowledged");
     if *answers > MAX_ANSWERS {
-        let message = format!("{answers} answers; at most {MAX_ANSWERS} are waited for");
+        let message = format!("`answers` is {answers}; the limit is {MAX_ANSWERS}");
         findings.add(&format!("{path}.answers"), TOO_LARGE, message);
     }
 }

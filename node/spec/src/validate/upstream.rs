@@ -13,12 +13,16 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
     let is_unix_socket = |target: &crate::Target| target.address.starts_with("unix:");
     if check.port.is_some() && targets().any(is_unix_socket) {
         findings
-            .add("check.port", CONTRADICTION, "a target is a socket file, which has no port to check")
-            .help("leave `port` out: the file itself is checked");
+            .add("check.port", CONTRADICTION, "a target is a Unix socket, which has no port to check")
+            .help("leave `port` out: the socket itself is checked");
     }
     if check.close_sessions && !listen.is_empty() && !has(Protocol::Tcp) {
         findings
-            .add("check.close_sessions", CONTRADICTION, "sessions are of TCP ports, and this app has none")
+            .add(
+                "check.close_sessions",
+                CONTRADICTION,
+                "`close_sessions` applies to TCP ports, but this app has none",
+            )
             .help("leave it out: a request whose target fails can be retried, see `retry`");
     }
     for (path, tls) in [
@@ -31,9 +35,9 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
                 .add(
                     &format!("{path}.ca"),
                     CONTRADICTION,
-                    "no authority is asked where any certificate will do",
+                    "`ca` has no effect while certificate verification is disabled",
                 )
-                .help("take `insecure_accept_any_certificate` away: with `ca`, certificates can be verified");
+                .help("remove `insecure_accept_any_certificate`: with `ca`, certificates can be verified");
         }
     }
     let tls = upstream.tls.as_ref().filter(|tls| tls.enabled);
@@ -45,23 +49,27 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
                 .add(
                     "upstream.tls",
                     MISSING,
-                    "the records of a service do not say whose certificates are believed",
+                    "targets from service discovery have no server name to verify certificates against",
                 )
-                .help("add `server_name`, which the certificates of its hosts must have");
+                .help("add `server_name`, which the certificates of those targets must match");
         }
         if tls.server_name.is_none() && targets().any(is_unix_socket) {
             findings
-                .add("upstream.tls", MISSING, "a socket file does not say whose certificate is believed")
-                .help("add `server_name`, which the certificate behind the file must have");
+                .add(
+                    "upstream.tls",
+                    MISSING,
+                    "a Unix socket has no server name to verify the certificate against",
+                )
+                .help("add `server_name`, which the certificate of that target must match");
         }
         let is_name = |name: &String| is_host_name(name) || name.parse::<std::net::IpAddr>().is_ok();
         if let Some(name) = tls.server_name.as_ref().filter(|name| !is_name(name)) {
-            let message = format!("`{name}` is not the name of a server");
+            let message = format!("`{name}` is not a valid server name");
             findings.add("upstream.tls.server_name", WRONG_VALUE, message);
         }
     }
     if upstream.warm > 0 && !listen.is_empty() && !has(Protocol::Http) {
-        let message = "connections are opened ahead for requests, and no port of this app is HTTP";
+        let message = "`warm` opens connections in advance for HTTP requests, but this app has no HTTP port";
         findings.add("upstream.warm", CONTRADICTION, message);
     }
     if upstream.send_proxy != SendProxy::Off {
@@ -70,10 +78,10 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
                 "PROXY headers are sent for TCP ports only: requests of many clients share a connection";
             findings
                 .add("upstream.send_proxy", NOT_SUPPORTED, message)
-                .help("HTTP targets are told the client in `X-Forwarded-For`");
+                .help("HTTP targets receive the client address in `X-Forwarded-For`");
         }
         if tls.is_some() {
-            let message = "PROXY headers are sent in the clear only";
+            let message = "PROXY headers are not supported with TLS to targets";
             findings.add("upstream.send_proxy", NOT_SUPPORTED, message);
         }
     }
@@ -82,12 +90,12 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
             findings.add(
                 "upstream.protocol",
                 CONTRADICTION,
-                "HTTP/2 is for HTTP ports, and one of this app is TCP",
+                "HTTP/2 applies only to HTTP ports, but this app has a TCP port",
             );
         }
         if check.kind == CheckKind::Http {
             findings
-                .add("upstream.protocol", CONTRADICTION, "HTTP checks are asked in HTTP/1.1")
+                .add("upstream.protocol", CONTRADICTION, "HTTP health checks use HTTP/1.1, not HTTP/2")
                 .help("write `check = \"tcp\"`, or `protocol = \"auto\"` with TLS");
         }
     }

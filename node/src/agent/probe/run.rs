@@ -1,4 +1,4 @@
-//! Asks one probe once. `Err` says in a few words of plain English what was wrong with the answer.
+//! Runs one probe once. `Err` holds a short, human-readable reason for the failure.
 
 use std::{
     io,
@@ -25,15 +25,16 @@ use tokio::{
 
 use super::{GenerationKey, ProbeSettings};
 
-/// Largest part of an answer that is searched for `body`, in bytes; what comes later is not looked at.
+/// Maximum size of a response that is searched for `body`, in bytes. A TCP probe stops reading there; an HTTP probe
+/// fails on a larger body.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
-/// Largest part of a command's output that is kept, in bytes; the rest is read and forgotten.
+/// Maximum command output that is kept, in bytes; the rest is read and discarded.
 const OUTPUT_BYTES_MAX: usize = 4 << 10;
-/// Largest part of a command's output that goes into a reason, in bytes.
+/// Maximum command output that is included in a failure reason, in bytes.
 const REASON_BYTES_MAX: usize = 200;
-/// How long a session must stay open to count as accepted. A proxy accepts before it knows whether there is anybody
-/// behind it: a session that is still open after this time has found somebody, or is about to be refused by the check
-/// of its target.
+/// How long a TCP connection must stay open for the probe to pass. The proxy accepts before it connects upstream, so a
+/// connection that is still open after this time has reached a target, or that target is about to fail its health
+/// check.
 const TCP_SETTLE_TIME: Duration = Duration::from_millis(250);
 const USER_AGENT: &str = "flotilla-probe";
 
@@ -53,7 +54,7 @@ pub(super) async fn run_probe(
     };
     match tokio::time::timeout(probe.timeout, attempt).await {
         Ok(result) => result,
-        Err(_) => Err(format!("no answer within {}", humantime::format_duration(probe.timeout))),
+        Err(_) => Err(format!("no response within {}", humantime::format_duration(probe.timeout))),
     }
 }
 
@@ -65,7 +66,7 @@ async fn http(probe: &Probe, address: SocketAddr) -> Result<(), String> {
         .header(header::ACCEPT, "*/*")
         .header(header::CONNECTION, "close")
         .body(Empty::<Bytes>::new())
-        .map_err(|err| format!("cannot ask for `{}` on `{host}`: {err}", probe.path))?;
+        .map_err(|err| format!("failed to build a request for `{}` on `{host}`: {err}", probe.path))?;
     let stream = connect(address).await?;
     let (mut sender, connection) =
         http1::handshake(TokioIo::new(stream)).await.map_err(|err| describe_http_error(&err))?;
@@ -80,11 +81,13 @@ async fn http(probe: &Probe, address: SocketAddr) -> Result<(), String> {
             return Ok(());
         }
         let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
-        let body = body.map_err(|err| format!("HTTP {status}, and then: {err}"))?.to_bytes();
+        let body =
+            body.map_err(|err| format!("HTTP {status}, but failed to read the body: {err}"))?.to_bytes();
         check_contains(&body, &probe.body)
     };
     tokio::pin!(connection, response);
-    // The connection moves only while it is polled; when it ends first, the answer knows at its next poll.
+    // The connection makes progress only while it is polled. If it ends first, the response future completes on its
+    // next poll.
     tokio::select! {
         response = &mut response => response,
         _ended = &mut connection => response.await,
@@ -99,9 +102,9 @@ async fn tcp(probe: &Probe, address: SocketAddr) -> Result<(), String> {
         return match tokio::time::timeout(TCP_SETTLE_TIME.min(probe.timeout / 2), stream.read(&mut first))
             .await
         {
-            // The target has sent something, or has not hung up.
+            // The target has sent data, or has kept the connection open.
             Ok(Ok(1..)) | Err(_) => Ok(()),
-            Ok(Ok(0)) => Err("closed at once".to_owned()),
+            Ok(Ok(0)) => Err("connection closed immediately".to_owned()),
             Ok(Err(err)) => Err(describe_io_error(&err)),
         };
     }
@@ -116,7 +119,7 @@ async fn tcp(probe: &Probe, address: SocketAddr) -> Result<(), String> {
     check_contains(&received, &probe.body)
 }
 
-/// The Health service that gRPC servers agree on (grpc.health.v1).
+/// Calls the standard gRPC health service (grpc.health.v1).
 async fn grpc(probe: &Probe, address: SocketAddr) -> Result<(), String> {
     flotilla_proxy::grpc_health(connect(address).await?, &address.to_string(), &probe.service).await
 }
@@ -128,9 +131,9 @@ async fn command(
     settings: &ProbeSettings,
 ) -> Result<(), String> {
     let Some(directory) = &settings.commands else {
-        return Err("this node runs no commands ([probes] commands is not set)".to_owned());
+        return Err("command probes are disabled on this node ([probes] commands is not set)".to_owned());
     };
-    let (program, arguments) = probe.command.split_first().ok_or("it names no command")?;
+    let (program, arguments) = probe.command.split_first().ok_or("the probe has no command")?;
     let (status, output) = run_command(&directory.join(program), arguments, |command| {
         command
             .env("FLOTILLA_NODE", &settings.node)
@@ -139,18 +142,18 @@ async fn command(
             .env("FLOTILLA_PROBE_ADDRESS", address.to_string());
     })
     .await
-    .map_err(|err| format!("run `{program}`: {}", describe_io_error(&err)))?;
+    .map_err(|err| format!("failed to run `{program}`: {}", describe_io_error(&err)))?;
     if !status.success() {
         let output = String::from_utf8_lossy(&output);
         let last = output.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or_default();
         let suffix = if last.is_empty() { String::new() } else { format!(": {}", truncate_reason(last)) };
-        return Err(format!("`{program}` ended with {status}{suffix}"));
+        return Err(format!("`{program}` failed with {status}{suffix}"));
     }
     check_contains(&output, &probe.body)
 }
 
-/// Runs a program, and returns the first bytes of its output on either stream and how it ended. The program and
-/// whatever it started are killed when the future is dropped.
+/// Runs a program, and returns its exit status and the first bytes of its stdout and stderr. The program and its child
+/// processes are killed if the future is dropped.
 async fn run_command(
     program: &Path,
     arguments: &[String],
@@ -160,7 +163,7 @@ async fn run_command(
     command.args(arguments).env_clear().stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command.env("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin");
     environment(&mut command);
-    // The program gets a process group of its own, so that nothing it has started outlives it.
+    // The program gets its own process group, so that its children can be killed with it.
     let mut child = command.process_group(0).kill_on_drop(true).spawn()?;
     let mut group = ProcessGroupGuard(child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw));
     let (out, err) = (child.stdout.take(), child.stderr.take());
@@ -177,7 +180,7 @@ struct ProcessGroupGuard(Option<Pid>);
 impl Drop for ProcessGroupGuard {
     fn drop(&mut self) {
         if let Some(group) = self.0 {
-            // The group may have ended by itself.
+            // The process group may have exited already.
             let _gone = killpg(group, Signal::SIGKILL);
         }
     }
@@ -186,7 +189,7 @@ impl Drop for ProcessGroupGuard {
 async fn read_output(stream: Option<impl AsyncRead + Unpin>) -> Vec<u8> {
     let Some(mut stream) = stream else { return Vec::new() };
     let (mut output, mut chunk) = (Vec::new(), [0; 1024]);
-    // An error ends the output like its end does; what counts is how the program ends.
+    // A read error is treated as end of output; only the exit status matters.
     while let Ok(count @ 1..) = stream.read(&mut chunk).await {
         let kept = OUTPUT_BYTES_MAX.saturating_sub(output.len()).min(count);
         output.extend_from_slice(&chunk[..kept]);
@@ -196,14 +199,14 @@ async fn read_output(stream: Option<impl AsyncRead + Unpin>) -> Vec<u8> {
 
 async fn connect(address: SocketAddr) -> Result<TcpStream, String> {
     let stream = TcpStream::connect(address).await.map_err(|err| describe_io_error(&err))?;
-    // Probes come for as long as the app lives: without this each would leave a TIME_WAIT behind.
+    // Probes repeat for as long as the app runs; without this, each would leave a socket in TIME_WAIT.
     stream.set_zero_linger().map_err(|err| describe_io_error(&err))?;
     Ok(stream)
 }
 
 fn check_contains(response: &[u8], wanted: &str) -> Result<(), String> {
     let found = wanted.is_empty() || response.windows(wanted.len()).any(|part| part == wanted.as_bytes());
-    if found { Ok(()) } else { Err(format!("the answer does not contain `{}`", truncate_reason(wanted))) }
+    if found { Ok(()) } else { Err(format!("the response does not contain `{}`", truncate_reason(wanted))) }
 }
 
 fn truncate_reason(text: &str) -> &str {
@@ -220,15 +223,15 @@ fn format_ranges(expect: &[(u16, u16)]) -> String {
 
 fn describe_http_error(err: &hyper::Error) -> String {
     if err.is_parse() {
-        return "the answer is not HTTP/1.1".to_owned();
+        return "the response is not HTTP/1.1".to_owned();
     }
     if err.is_incomplete_message() || err.is_canceled() {
-        return "closed without an answer".to_owned();
+        return "closed without a response".to_owned();
     }
     err.to_string()
 }
 
-/// Text of an error: "connection refused" rather than "Connection refused (os error 111)".
+/// Formats an I/O error briefly: "connection refused" rather than "Connection refused (os error 111)".
 fn describe_io_error(err: &io::Error) -> String {
     match err.raw_os_error() {
         Some(_) if !err.kind().to_string().starts_with("uncategorized") => err.kind().to_string(),

@@ -1,11 +1,11 @@
-//! Access rules of an app. The services that decide about its requests become pools of the app.
+//! Translates an app's access rules. External auth services become pools of the app.
 
 use flotilla_proxy::config as proxy;
 use flotilla_spec as spec;
 
 use super::{NodeSettings, accepts_any, file, path, resolve, target, upstream_tls};
 
-/// Name of the pool for forward authentication. The colon keeps it apart from the pools of a spec, which have none.
+/// Name of the pool for forward auth. Pool names in a spec cannot contain a colon, so it cannot collide with them.
 const FORWARD_POOL: &str = "access:forward";
 const GRPC_POOL: &str = "access:ext_authz";
 
@@ -29,8 +29,8 @@ pub(super) fn access(access: &spec::Access, settings: &NodeSettings) -> proxy::A
     }
 }
 
-/// Pools of the services that decide about requests. Their targets are checked with a connection, whatever check the
-/// app's own targets have.
+/// Returns the pools of the external auth services. Their targets get a TCP health check, regardless of the check for
+/// the app's own targets.
 pub(super) fn pools(app: &spec::AppSpec, settings: &NodeSettings) -> Vec<(String, proxy::PoolConfig)> {
     let pool = |targets: &[spec::Target], tls: Option<&spec::UpstreamTls>| proxy::PoolConfig {
         targets: targets.iter().map(target).collect(),
@@ -69,7 +69,7 @@ fn jwt(jwt: &spec::Jwt, settings: &NodeSettings) -> proxy::JwtConfig {
         spec::JwtAlgorithm::Hs256 => proxy::JwtAlgorithm::Hs256,
     };
     proxy::JwtConfig {
-        // A path or an address.
+        // A path or a URL.
         jwks: path(&jwt.jwks, settings).to_string_lossy().into_owned(),
         ca: jwt.ca.as_ref().map(|ca| file(ca, settings)),
         issuer: jwt.issuer.clone(),

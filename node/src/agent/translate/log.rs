@@ -1,4 +1,4 @@
-//! Settings of the access log.
+//! Translates an app's access log settings.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Turns a route of a spec into the proxy's form. PURE.
+//! Translates the routes of a spec into proxy configuration. PURE.
 
 use std::collections::BTreeMap;
 
@@ -8,13 +8,13 @@ use flotilla_spec as spec;
 use super::NodeSettings;
 use crate::security::PREFIX;
 
-/// Fields that tell browsers to be careful.
+/// Response headers that `response_headers.security` adds.
 const SECURITY_HEADERS: [(&str, &str); 3] = [
     ("x-content-type-options", "nosniff"),
     ("x-frame-options", "SAMEORIGIN"),
     ("referrer-policy", "strict-origin-when-cross-origin"),
 ];
-/// The route of what no other one takes. The colon keeps it apart from the routes of a spec.
+/// Name of the route for requests that match no other route. The colon prevents a collision with the routes of a spec.
 const FALLBACK_ROUTE: &str = "app:rest";
 
 /// The routes of an app, with each `secret:NAME` replaced by the path of that secret.
@@ -45,7 +45,7 @@ fn header_values(route: &mut proxy::RouteConfig) -> impl Iterator<Item = &mut St
     edited.chain(fixed).map(|(_, value)| value).chain(matched)
 }
 
-/// The routes of an app, each with the fields that all of its responses have.
+/// Returns the routes of an app, with the app-wide response headers merged into each.
 fn with_app_headers(app: &spec::AppSpec) -> Vec<proxy::RouteConfig> {
     let mut routes: Vec<_> = app.route.iter().map(translate).collect();
     let has_http = app.listen.iter().any(|listen| listen.protocol == spec::Protocol::Http);

@@ -1,5 +1,5 @@
-//! Tests that the fleet and the proxy agree on which apps can share a port: what `flotilla_spec::{claims, differ}`
-//! say is compared with a proxy that is asked to prepare both.
+//! Tests that the fleet and the proxy agree on which apps can share a port, by comparing the results of
+//! `flotilla_spec::{claims, differ}` with a proxy that prepares both apps.
 
 use flotilla_proxy::{PrepareError, Proxy, ProxyConfig};
 use proptest::{collection::vec, option, prelude::*, sample::select};
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::*;
 
-/// A proxy on which the first of two apps is prepared already.
+/// A proxy and a free port on which pairs of apps are prepared.
 struct Fixture {
     proxy: Proxy,
     runtime: tokio::runtime::Runtime,
@@ -19,13 +19,13 @@ impl Fixture {
     fn new() -> Fixture {
         let proxy = Proxy::start(ProxyConfig { workers: 1, ..ProxyConfig::default() }).unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        // The port was free a moment ago; SO_REUSEADDR lets the proxy have it.
+        // The port was free a moment ago; SO_REUSEADDR lets the proxy bind it.
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         Fixture { proxy, runtime, port, generation: std::cell::Cell::new(0) }
     }
 
-    /// Builds an app on a port that is free and an address that is the same for all.
+    /// Builds an app that listens on the fixture's port at 127.0.0.1.
     fn app(&self, name: &str, tables: &Value) -> spec::AppSpec {
         let mut app = tables.clone();
         app["name"] = name.into();
@@ -37,7 +37,7 @@ impl Fixture {
         app
     }
 
-    /// Why the proxy refuses to let two apps share the port; `None` if they can.
+    /// Returns why the proxy rejects the two apps sharing the port; `None` if it accepts both.
     fn proxy_rejection(&self, one: &spec::AppSpec, other: &spec::AppSpec) -> Option<String> {
         let generation = self.generation.get() + 1;
         self.generation.set(generation);
@@ -61,7 +61,7 @@ impl Fixture {
             Err(error) => panic!("{error}: {other:?}"),
         };
         for app in [one, other] {
-            // An app that was refused is missing here.
+            // Removing an app that was rejected fails, which is expected.
             let _gone = self.proxy.remove(app.name.as_str(), generation, None);
         }
         rejection
@@ -87,7 +87,7 @@ fn http(hosts: &[&str]) -> Value {
     json!({ "listen": [{ "protocol": "http", "hosts": hosts }], "targets": ["a:1"] })
 }
 
-/// An app whose requests find their pools by routes, each with a list of hosts; there is no default pool.
+/// Builds an app with one route for each list of hosts, and no default pool.
 fn routed(protocol: &str, hosts: &[&[&str]]) -> Value {
     let route = |(number, hosts): (usize, &&[&str])| json!({ "name": format!("r{number}"), "match": { "host": hosts }, "pool": "p" });
     let routes: Vec<Value> = hosts.iter().enumerate().map(route).collect();
@@ -110,23 +110,23 @@ fn the_fleet_and_the_proxy_agree_which_apps_can_share_a_port() {
         app
     };
     for (what, one, other, conflicts) in [
-        ("all and all", http(&[]), http(&[]), true),
-        ("all and a host", http(&[]), http(&["a.test"]), false),
+        ("two catch-all apps", http(&[]), http(&[]), true),
+        ("catch-all and one host", http(&[]), http(&["a.test"]), false),
         ("two hosts", http(&["a.test"]), http(&["b.test", "c.test"]), false),
-        ("a host of both", http(&["a.test", "b.test"]), http(&["b.test"]), true),
-        ("in another case, with a dot", http(&["A.test."]), http(&["a.TEST"]), true),
-        ("a host and those below", http(&["a.test"]), http(&["*.test"]), false),
-        ("those below, twice", http(&["*.test"]), http(&["*.TEST."]), true),
+        ("a common host", http(&["a.test", "b.test"]), http(&["b.test"]), true),
+        ("different case and trailing dot", http(&["A.test."]), http(&["a.TEST"]), true),
+        ("a host and a wildcard", http(&["a.test"]), http(&["*.test"]), false),
+        ("the same wildcard twice", http(&["*.test"]), http(&["*.TEST."]), true),
         ("by routes", routed("http", &[&["a.test"]]), routed("http", &[&["b.test"], &["c.test"]]), false),
-        ("by routes, one of both", routed("http", &[&["a.test"]]), routed("http", &[&["A.test."]]), true),
-        ("by routes and by the port", routed("http", &[&["a.test"]]), http(&["a.test"]), true),
-        ("below, by routes", routed("http", &[&["*.a.test"], &["b.test"]]), http(&["*.a.test"]), true),
-        ("a route for all", routed("http", &[&["a.test"], &[]]), http(&[]), true),
-        ("routes beside a pool for the rest", open(routed("http", &[&["a.test"]])), http(&[]), true),
-        ("and its host is not claimed", open(routed("http", &[&["a.test"]])), http(&["a.test"]), false),
-        ("a pool by the name of the rest", by_default(routed("http", &[&["a.test"]])), http(&[]), true),
-        ("TCP by names", routed("tcp", &[&["a.test"]]), routed("tcp", &[&["b.test"]]), false),
-        ("TCP by one name", routed("tcp", &[&["a.test"]]), routed("tcp", &[&["a.test"]]), true),
+        ("a common route host", routed("http", &[&["a.test"]]), routed("http", &[&["A.test."]]), true),
+        ("route host and listener host", routed("http", &[&["a.test"]]), http(&["a.test"]), true),
+        ("wildcard in a route", routed("http", &[&["*.a.test"], &["b.test"]]), http(&["*.a.test"]), true),
+        ("a catch-all route", routed("http", &[&["a.test"], &[]]), http(&[]), true),
+        ("routes and a default pool", open(routed("http", &[&["a.test"]])), http(&[]), true),
+        ("a default pool claims no host", open(routed("http", &[&["a.test"]])), http(&["a.test"]), false),
+        ("a pool named `default`", by_default(routed("http", &[&["a.test"]])), http(&[]), true),
+        ("TCP, different hosts", routed("tcp", &[&["a.test"]]), routed("tcp", &[&["b.test"]]), false),
+        ("TCP, same host", routed("tcp", &[&["a.test"]]), routed("tcp", &[&["a.test"]]), true),
         ("HTTP and TCP", http(&["a.test"]), routed("tcp", &[&["b.test"]]), true),
         (
             "other socket options",
@@ -135,7 +135,7 @@ fn the_fleet_and_the_proxy_agree_which_apps_can_share_a_port() {
             true,
         ),
         (
-            "another bound of connections",
+            "different connection limits",
             with(http(&["a.test"]), "max_connections", json!(7)),
             http(&["b.test"]),
             false,
@@ -156,7 +156,7 @@ fn the_fleet_and_the_proxy_agree_which_apps_can_share_a_port() {
     }
 }
 
-/// Generates apps with few different hosts, so that they meet.
+/// Generates apps from a small set of hosts, so that conflicts are likely.
 fn app() -> impl Strategy<Value = Value> {
     let host = || select(vec!["a.test", "A.Test.", "b.test", "*.test", "*.a.test"]);
     let listen = (any::<bool>(), vec(host(), 0..3), option::weighted(0.1, Just(7_u32)));
@@ -184,7 +184,7 @@ fn the_fleet_and_the_proxy_agree_on_random_pairs_of_apps() {
         app["listen"][0]["port"] = 1.into();
         spec::validate(&spec::AppSpec::from_json(app.to_string().as_bytes()).unwrap()).is_empty()
     };
-    let app = || app().prop_filter("it would not be applied", is_valid);
+    let app = || app().prop_filter("the spec is invalid", is_valid);
     let verdicts = std::cell::Cell::new([0, 0]);
     let config = ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() };
     let mut runner = proptest::test_runner::TestRunner::new(config);
@@ -195,5 +195,5 @@ fn the_fleet_and_the_proxy_agree_on_random_pairs_of_apps() {
         Ok(())
     });
     assert!(result.is_ok(), "{}", result.unwrap_err());
-    assert!(verdicts.get().iter().all(|count| *count > 20), "one verdict all the time: {verdicts:?}");
+    assert!(verdicts.get().iter().all(|count| *count > 20), "one verdict is too rare: {verdicts:?}");
 }

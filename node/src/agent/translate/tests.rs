@@ -22,7 +22,7 @@ fn translated(tables: &str, ports: &[u16], traffic_address: Option<&str>) -> pro
     )
 }
 
-/// The module of a filter.
+/// Returns one empty WebAssembly module, for use by a filter.
 fn code() -> FilterModules {
     let module = b"\0asm\x01\0\0\0".as_slice();
     [(spec::ModuleDigest::of(module), proxy::FilterModule::new(module))].into()
@@ -440,7 +440,7 @@ fn every_field_of_a_route_is_translated() {
         max_memory_bytes: 2 << 20,
     };
     assert_eq!(app.filters[0], filter);
-    assert_eq!(app.filters[1].module.bytes(), b"", "the proxy refuses a module that is not there");
+    assert_eq!(app.filters[1].module.bytes(), b"", "a missing module is empty, so the proxy rejects it");
     let log = proxy::LogConfig {
         format: proxy::LogFormat::Logfmt,
         to: proxy::LogTo::File("/logs/web.log".into()),
@@ -513,7 +513,7 @@ fn an_app_with_only_routes_has_no_default_pool() {
     assert_eq!(app.pools.keys().collect::<Vec<_>>(), ["api"]);
 }
 
-/// A program that uses the proxy as a library gets the same defaults as somebody who writes a spec.
+/// A program that uses the proxy as a library gets the same defaults as a user who writes a spec.
 #[test]
 fn a_minimal_spec_has_the_defaults_of_the_proxy() {
     for (protocol, listen) in [
@@ -522,7 +522,7 @@ fn a_minimal_spec_has_the_defaults_of_the_proxy() {
         (proxy::Protocol::Udp, r#""udp:8080""#),
     ] {
         let mut app = translated(&format!(r#""listen":[{listen}],"targets":["a:1"]"#), &[8080], None);
-        // The default of specs is a millisecond longer, for the reason that is given there.
+        // The spec's default is a millisecond longer; its definition explains why.
         app.timeouts.response_header -= millis(1);
         let address = SocketAddr::new(app.ports[0].address, 8080);
         let default = match protocol {

@@ -42,7 +42,7 @@ impl Scenario {
         self.log.fleet.apps[&app("web")].wanted
     }
 
-    /// Makes every node do as it is asked and report it.
+    /// Makes every node report that it has applied its assignments.
     fn report_assignments(&mut self) {
         for (&node, assigned) in &self.log.fleet.assignments {
             let generations = assigned.iter().filter_map(|(key, assignment)| {
@@ -212,7 +212,7 @@ fn balancers_send_proxy_headers_when_all_nodes_accept_them() {
     scenario.report_assignments();
     scenario.shift(generation, &[N2]);
     scenario.report_assignments();
-    assert_eq!(mode(&scenario), ProxyMode::Off, "two nodes would take it for what the client says");
+    assert_eq!(mode(&scenario), ProxyMode::Off, "two nodes would treat the header as client data");
     scenario.roll_out();
     assert_eq!(mode(&scenario), ProxyMode::Accept);
     scenario.apply_app(&listen("require"));
@@ -259,12 +259,12 @@ fn challenge_ports_route_to_the_nodes_while_an_app_waits_for_its_first_certifica
             .collect::<Vec<_>>()
     };
     scenario.report_assignments();
-    assert!(ready(&scenario).is_empty(), "no node has acted on its assignment");
+    assert!(ready(&scenario).is_empty(), "no node has applied its assignment");
     scenario.observed.reports.values_mut().for_each(|report| report.applied_index = scenario.log.fleet.index);
     assert_eq!(ready(&scenario), ["n1:80", "n2:80", "n3:80", "n1:443", "n2:443", "n3:443"]);
     scenario.observed.reports.remove(&N2);
     scenario.observed.reports.get_mut(&NodeId(3)).unwrap().stopping = true;
     assert_eq!(ready(&scenario), ["n1:80", "n1:443"]);
     issue(&mut scenario.log.fleet);
-    assert!(ready(&scenario).is_empty(), "from now on the app has to serve");
+    assert!(ready(&scenario).is_empty(), "with a certificate, the app must be serving to get endpoints");
 }

@@ -1,4 +1,4 @@
-//! Reads what an Envoy really has from its admin interface: `GET /clusters?format=json`.
+//! Reads an Envoy's actual state from its admin interface: `GET /clusters?format=json`.
 
 use std::{
     collections::BTreeMap,
@@ -17,19 +17,19 @@ use crate::balancer::status::{ObservedState, Server};
 const TIMEOUT: Duration = Duration::from_secs(2);
 const RESPONSE_BYTES_MAX: u64 = 32 << 20;
 
-/// Hosts of each service, with what Envoy makes of them.
+/// The hosts of each service, with their state in Envoy.
 pub(super) type Clusters = BTreeMap<String, BTreeMap<SocketAddr, ObservedState>>;
 
 pub(super) async fn fetch_clusters(address: &str) -> Result<Clusters, String> {
     match tokio::time::timeout(TIMEOUT, get(address)).await {
         Ok(Ok(body)) => parse(&body),
         Ok(Err(err)) => Err(err.to_string()),
-        Err(_) => Err(format!("no answer within {TIMEOUT:?}")),
+        Err(_) => Err(format!("no response within {TIMEOUT:?}")),
     }
 }
 
-/// Requests a page. Envoy answers HTTP/1.1 with a length or in chunks; the request asks it to close the connection,
-/// which ends either.
+/// Fetches the body of `/clusters`. Envoy responds with either a content length or chunked encoding; the request has
+/// `connection: close`, so both can be read to EOF.
 async fn get(address: &str) -> std::io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(address).await?;
     let request =
@@ -37,7 +37,7 @@ async fn get(address: &str) -> std::io::Result<Vec<u8>> {
     stream.write_all(request.as_bytes()).await?;
     let mut response = Vec::new();
     stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut response).await?;
-    let malformed = || std::io::Error::other("the answer is not HTTP");
+    let malformed = || std::io::Error::other("the response is not valid HTTP");
     let end = response.windows(4).position(|window| window == b"\r\n\r\n").ok_or_else(malformed)?;
     let head = String::from_utf8_lossy(&response[..end]).to_ascii_lowercase();
     if !head.starts_with("http/1.1 200") {
@@ -50,7 +50,7 @@ async fn get(address: &str) -> std::io::Result<Vec<u8>> {
     }
 }
 
-/// Joins the chunks of a body (RFC 9112 §7.1); `None` if they are malformed.
+/// Decodes a chunked body (RFC 9112 §7.1); `None` if it is malformed.
 fn decode_chunked(mut rest: &[u8]) -> Option<Vec<u8>> {
     let mut body = Vec::new();
     loop {
@@ -134,8 +134,8 @@ fn parse(body: &[u8]) -> Result<Clusters, String> {
     Ok(clusters)
 }
 
-/// Replaces the acknowledged state of servers by the state that an Envoy really has. If there are several Envoys, the
-/// one that is furthest behind counts.
+/// Replaces the acknowledged state of servers with an Envoy's actual state. Servers that are already out of sync are
+/// left unchanged, so with several Envoys the one that is furthest behind counts.
 pub(super) fn apply_actual_state(servers: &mut [Server], clusters: &Clusters) {
     for server in servers {
         let Some(hosts) = clusters.get(&server.service) else { continue };
@@ -166,7 +166,7 @@ mod tests {
         let observed: Vec<ObservedState> = clusters["web"].values().copied().collect();
         assert_eq!(observed, [ObservedState::Ready, ObservedState::Drain, ObservedState::Failing]);
         assert!(clusters["xds"].is_empty());
-        parse(b"{").expect_err("half a document");
+        parse(b"{").expect_err("truncated JSON");
     }
 
     #[test]

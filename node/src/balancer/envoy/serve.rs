@@ -1,4 +1,4 @@
-//! The xDS server of a node: answers streams if the node leads, and passes them on if it does not.
+//! A node's xDS server. The leader serves streams itself; other nodes forward them to the leader.
 
 use std::{collections::BTreeMap, net::SocketAddr, pin::Pin, sync::Arc, time::Duration};
 
@@ -38,12 +38,12 @@ use crate::{
     server::incoming,
 };
 
-/// How long a client may have vanished without a FIN before the server notices.
+/// HTTP/2 keepalive interval, which detects clients that disappear without a FIN.
 const KEEPALIVE: Duration = Duration::from_secs(10);
-/// Most streams on one connection: an Envoy has one for everything that is aggregated, or else one per cluster.
+/// Maximum concurrent streams per connection. Envoy opens one stream with ADS, or one per cluster without it.
 const STREAMS_MAX: u32 = 1_024;
-/// Header that names the node which passed a stream on. Two nodes that disagree about the leader must not send it
-/// back and forth.
+/// Header with the name of the node that forwarded a stream. It prevents a loop between two nodes that disagree about
+/// the leader.
 const FORWARDED_BY_HEADER: &str = "flotilla-through";
 
 type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -70,7 +70,7 @@ struct XdsService {
     balancer: String,
 }
 
-/// Where a stream is answered.
+/// Whether an xDS stream is served locally or forwarded to the leader.
 enum StreamRoute {
     Local { term: u64 },
     Forward(Channel),
@@ -82,11 +82,11 @@ impl XdsService {
         let leader = replica.leader().ok_or_else(|| Status::unavailable("no leader is known"))?;
         if leader == replica.me() {
             let term =
-                replica.leader_term().ok_or_else(|| Status::unavailable("this node is about to lead"))?;
+                replica.leader_term().ok_or_else(|| Status::unavailable("the leader is not ready yet"))?;
             return Ok(StreamRoute::Local { term });
         }
         if request.metadata().get(FORWARDED_BY_HEADER).is_some() {
-            return Err(Status::unavailable("the leader is another one by now"));
+            return Err(Status::unavailable("the leader has changed"));
         }
         let fleet = replica.fleet();
         let port = fleet.balancers.get(&self.balancer).and_then(|balancer| match &balancer.kind {
@@ -104,8 +104,8 @@ impl XdsService {
         Ok(StreamRoute::Forward(channel.map_err(|err| Status::unavailable(err.to_string()))?))
     }
 
-    /// Resolves when the leader changes. The old one may hang and not be gone, so the stream ends then, and Envoy
-    /// connects again.
+    /// Resolves when the leader changes. The old leader may hang without closing the connection, so a forwarded stream
+    /// is ended at that point, and Envoy reconnects.
     fn leader_changed(&self) -> impl Future<Output = ()> + Send + 'static {
         let mut metrics = self.replica.raft.metrics();
         let leader = metrics.borrow().current_leader;
@@ -141,7 +141,7 @@ impl XdsService {
     }
 }
 
-/// A stream's place in the hub, which it leaves when the stream ends, however that happens.
+/// Unregisters a stream from `XdsSubscribers` when dropped.
 struct SubscriberGuard {
     replica: Arc<Replica>,
     id: u64,
@@ -172,13 +172,13 @@ impl<S: Session> Responder<S> {
                 && let Some(response) = this.session.next_response(&services)
             {
                 if let Err(reason) = fence(&this.guard.replica, this.term).await {
-                    debug!(why = reason, "xDS client not told");
+                    debug!(why = reason, "xDS update not sent: leadership not confirmed");
                     return Some((Err(Status::unavailable(reason)), None));
                 }
                 this.report(1);
                 return Some((Ok(response), Some(this)));
             }
-            // Cancel-safe: a stream of messages and watch channels lose nothing.
+            // Cancel-safe: neither the request stream nor the watch channels lose data.
             tokio::select! {
                 request = this.requests.message() => match request {
                     Ok(Some(request)) => {
@@ -196,14 +196,15 @@ impl<S: Session> Responder<S> {
                 changed = this.services.changed() => if changed.is_err() { return None },
                 changed = this.metrics.changed() => {
                     if changed.is_err() || crate::replica::leader_term(&this.metrics.borrow_and_update()) != Some(this.term) {
-                        return Some((Err(Status::unavailable("this node no longer leads")), None));
+                        return Some((Err(Status::unavailable("this node is no longer the leader")), None));
                     }
                 }
             }
         }
     }
 
-    /// The services that the client may be told about; `None` if this leader does not know them yet.
+    /// Returns the services of this balancer's apps; `None` if the balancer is gone or this leader has not computed
+    /// them yet.
     fn visible_services(&mut self) -> Option<BTreeMap<String, Arc<Service>>> {
         let services = self.services.borrow_and_update().clone();
         let fleet = self.guard.replica.fleet();
@@ -234,7 +235,7 @@ impl<S: Session> Responder<S> {
     }
 }
 
-/// The client's requests, until they break off, to be sent on to the leader.
+/// Wraps the client's request stream for forwarding to the leader. The stream ends at the first error.
 fn forward_requests<T: Send + 'static>(
     replica: &Replica,
     requests: Streaming<T>,
@@ -245,7 +246,7 @@ fn forward_requests<T: Send + 'static>(
     });
     let mut request = Request::new(forwarded);
     let me = replica.fleet().node_name(replica.me());
-    let me = MetadataValue::try_from(me).map_err(|_| Status::internal("a node's name is ASCII"))?;
+    let me = MetadataValue::try_from(me).map_err(|_| Status::internal("the node name is not ASCII"))?;
     request.metadata_mut().insert(FORWARDED_BY_HEADER, me);
     Ok(request)
 }
@@ -328,7 +329,7 @@ impl EndpointDiscoveryService for XdsService {
     }
 }
 
-/// Address where Envoys reach a node: that of its cluster port, which is in a private network.
+/// Returns the xDS bind address. It uses the IP address of the cluster port, which is on a private network.
 pub(in crate::balancer) fn address(cluster_listen: SocketAddr, port: u16) -> SocketAddr {
     SocketAddr::new(cluster_listen.ip(), port)
 }

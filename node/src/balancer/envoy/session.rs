@@ -1,8 +1,8 @@
 //! The state of one xDS stream: what was requested, sent and acknowledged. PURE.
 //!
-//! The protocol: <https://www.envoyproxy.io/docs/envoy/latest/api-docs/xds_protocol>. Every answer has a nonce, and a
-//! request that names it accepts the answer, or refuses it with an error. A client that is busy or far away may do so
-//! late, when other answers are already on their way: each request counts for what its own answer held.
+//! The protocol: <https://www.envoyproxy.io/docs/envoy/latest/api-docs/xds_protocol>. Every response has a nonce. A
+//! request with that nonce is an ACK, or a NACK if it carries an error. A slow or distant client may reply late, when
+//! further responses are already in flight, so each ACK or NACK applies to the content of its own response.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -24,52 +24,52 @@ use prost::Message as _;
 use crate::balancer::desired::{EndpointState, Service};
 
 pub(super) const EDS_TYPE_URL: &str = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment";
-/// Most names that one stream may subscribe to: an Envoy has a cluster for each.
+/// Maximum number of resource names that one stream may subscribe to. Envoy has a cluster for each.
 const NAMES_MAX: usize = 20_000;
-/// Most answers that a client has neither accepted nor refused. Beyond that the oldest are merged into one.
+/// Maximum number of responses that await an ACK or NACK. Beyond that, the oldest are merged into one.
 const UNACKED_MAX: usize = 64;
 
-/// State that both protocols need.
+/// Stream state that is common to state-of-the-world and incremental xDS.
 #[derive(Default)]
 pub(super) struct StreamState {
-    /// Term of the leader, which makes versions of two leaders differ.
+    /// The leader's Raft term, which keeps the versions of different leaders distinct.
     term: u64,
-    /// Number of the last answer that was sent; 0 if none was.
+    /// Sequence number of the last response that was sent; 0 if none was.
     sent: u64,
     names: BTreeSet<String>,
-    /// The services as the last answers had them.
+    /// The version of each service that was last sent.
     sent_services: BTreeMap<String, Arc<Service>>,
-    /// Answers that the client has neither accepted nor refused yet, oldest first.
+    /// Responses that await an ACK or NACK, oldest first.
     unacked: VecDeque<SentResponse>,
-    /// The last accepted version of each service; `None` if there is none yet.
+    /// The last acknowledged version of each service; `None` if there is none yet.
     pub(super) acked: BTreeMap<String, Option<Arc<Service>>>,
-    /// Number of the last answer that was accepted.
+    /// Sequence number of the last acknowledged response.
     last_acked: u64,
-    /// Services whose last version the client has refused, with its reasons.
+    /// Services whose last version the client has rejected with a NACK, with its error message.
     nacked: BTreeMap<String, String>,
     pub(super) node: String,
 }
 
-/// An answer that was sent.
+/// A response that has been sent and awaits an ACK or NACK.
 struct SentResponse {
     number: u64,
     services: Vec<Arc<Service>>,
 }
 
-/// A stream of either protocol.
+/// An xDS stream of either protocol variant: state of the world or incremental.
 pub(super) trait Session: Send + 'static {
     type Request: Send + 'static;
     type Response: Send + 'static;
 
     fn new(term: u64) -> Self;
     fn handle_request(&mut self, request: Self::Request);
-    /// The answer with everything that has changed since the last one; `None` if nothing has.
+    /// Returns a response with everything that has changed since the last one; `None` if nothing has.
     fn next_response(&mut self, services: &BTreeMap<String, Arc<Service>>) -> Option<Self::Response>;
     fn stream(&self) -> &StreamState;
 }
 
 impl StreamState {
-    /// Version of the last answer, which is its nonce too.
+    /// Version of the last response, which is also its nonce.
     pub(super) fn version(&self) -> String {
         self.version_of(self.sent)
     }
@@ -78,7 +78,7 @@ impl StreamState {
         self.version_of(self.last_acked)
     }
 
-    /// Why the client has refused something; empty if it has taken everything.
+    /// Returns the error message of an outstanding NACK; empty if there is none.
     pub(super) fn error(&self) -> String {
         self.nacked.values().next().cloned().unwrap_or_default()
     }
@@ -90,9 +90,9 @@ impl StreamState {
         }
     }
 
-    /// Notes what the client says about the answer with this nonce. Returns false if the request was written before
-    /// the last answer arrived. A nonce counts once: a request that only changes what is subscribed to names the last
-    /// nonce again, even after the client has refused that answer.
+    /// Handles the ACK or NACK for the response with this nonce. Returns false if the nonce is stale or unknown. Each
+    /// nonce counts only once: a request that just changes the subscriptions repeats the last nonce, even after a NACK
+    /// of that response.
     fn handle_ack(&mut self, nonce: &str, error: Option<&str>) -> bool {
         if nonce.is_empty() {
             return true;
@@ -101,7 +101,7 @@ impl StreamState {
         if number == 0 || number > self.sent || self.version_of(number) != nonce {
             return false;
         }
-        // Answers arrive in order, so a client that speaks of this one has had those before it.
+        // Responses arrive in order, so a reply to this one implicitly acknowledges all earlier ones.
         while self.unacked.front().is_some_and(|response| response.number <= number)
             && let Some(response) = self.unacked.pop_front()
         {
@@ -136,17 +136,17 @@ impl StreamState {
         self.nacked.remove(name);
     }
 
-    /// The services that differ from what the client was told. They count as told from now on.
+    /// Returns the subscribed services that differ from what was last sent, and marks them as sent.
     fn take_updates(&mut self, services: &BTreeMap<String, Arc<Service>>) -> Vec<Arc<Service>> {
         let mut updates = Vec::new();
         for name in &self.names {
             let service = match services.get(name) {
-                // This leader has not heard from all nodes of the service, so Envoy keeps what it has.
+                // This leader lacks reports from some of the service's nodes, so Envoy keeps its current endpoints.
                 Some(service) if service.endpoints.iter().any(|one| one.state == EndpointState::Unknown) => {
                     continue;
                 }
                 Some(service) => service.clone(),
-                // The service is gone, or never was: without an answer Envoy would wait for it.
+                // The service does not exist. Send it empty, or Envoy would keep waiting for it.
                 None => Arc::new(empty_service(name)),
             };
             if self.sent_services.get(name) != Some(&service) {
@@ -157,7 +157,7 @@ impl StreamState {
         updates
     }
 
-    /// Notes that an answer with these services is sent. Its version and nonce are the stream's from now on.
+    /// Records that a response with these services is being sent, and advances the stream's version and nonce.
     fn record_sent(&mut self, services: Vec<Arc<Service>>) {
         self.sent += 1;
         self.unacked.push_back(SentResponse { number: self.sent, services });
@@ -176,7 +176,7 @@ impl StreamState {
 fn empty_service(name: &str) -> Service {
     Service {
         name: name.to_owned(),
-        app: flotilla_spec::AppName::parse("none").expect("a name"),
+        app: flotilla_spec::AppName::parse("none").expect("a valid app name"),
         port: 0,
         protocol: flotilla_spec::Protocol::Tcp,
         proxy_protocol: flotilla_spec::ProxyMode::Off,
@@ -216,7 +216,7 @@ impl Session for StateOfTheWorld {
         }
     }
 
-    /// An answer about endpoints may hold only those that have changed.
+    /// Returns only the changed resources, which EDS allows even in state-of-the-world mode.
     fn next_response(&mut self, services: &BTreeMap<String, Arc<Service>>) -> Option<DiscoveryResponse> {
         let updates = self.stream.take_updates(services);
         if updates.is_empty() {
@@ -240,7 +240,7 @@ impl Session for StateOfTheWorld {
 #[derive(Default)]
 pub(super) struct Incremental {
     stream: StreamState,
-    /// Versions that a client which connects again says it has from before.
+    /// Resource versions that a reconnecting client already has (`initial_resource_versions`).
     initial_versions: BTreeMap<String, String>,
 }
 
@@ -260,7 +260,7 @@ impl Session for Incremental {
             return;
         }
         let nack_error = request.error_detail.as_ref().map(|status| status.message.as_str());
-        // A request with an older nonce acknowledges nothing, but its subscriptions count all the same.
+        // Subscription changes apply even if the request's nonce is stale.
         let _is_last = self.stream.handle_ack(&request.response_nonce, nack_error);
         for name in request.resource_names_unsubscribe {
             self.stream.unsubscribe(&name);
@@ -305,8 +305,8 @@ impl Session for Incremental {
     }
 }
 
-/// Digest of a resource, which is only compared with digests of this function. A node of another version may compute
-/// another one, and the resource is then sent again.
+/// Returns the digest that serves as a resource's version. It is not stable across releases: if another node computes a
+/// different digest, the resource is just sent again.
 fn digest(bytes: &[u8]) -> String {
     let mut hasher = DefaultHasher::new();
     bytes.hash(&mut hasher);

@@ -1,4 +1,4 @@
-//! Writes where Prometheus scrapes the nodes, for `file_sd_configs` and as the answer to `http_sd_configs`. PURE.
+//! Renders Prometheus scrape targets for the nodes, for `file_sd_configs` and `http_sd_configs`. PURE.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 
 use super::{Export, pretty};
 
-/// Scrape targets for all members. A node whose metrics only its own machine reaches is left out, and a note says so:
-/// at 127.0.0.1 Prometheus would find itself.
+/// Returns scrape targets for all members. A node whose admin port listens only on loopback is omitted with a note,
+/// because at 127.0.0.1 Prometheus would scrape its own host.
 pub(crate) fn prometheus_sd(fleet: &Fleet) -> Export {
     let current_members = fleet.members.values().filter(|member| member.availability != Availability::Left);
     let mut groups: Vec<Value> = Vec::new();
@@ -25,7 +25,7 @@ pub(crate) fn prometheus_sd(fleet: &Fleet) -> Export {
     Export { text: pretty(&json!(groups)), notes }
 }
 
-/// Address of a node's metrics as others reach it; the error says why there is none.
+/// Returns the address at which other hosts can scrape a node's metrics, or the reason why there is none.
 fn scrape_address(member: &Member) -> Result<String, String> {
     let Ok(admin) = member.admin_address.parse::<SocketAddr>() else {
         return Ok(member.admin_address.clone());
@@ -33,10 +33,10 @@ fn scrape_address(member: &Member) -> Result<String, String> {
     let host = member.cluster_address.rsplit_once(':').map_or("", |(host, _)| host);
     match admin.ip().to_canonical() {
         ip if ip.is_unspecified() => Ok(format!("{host}:{}", admin.port())),
-        // A fleet on one machine, for trying it out, is scraped at its loopback address.
+        // A single-host development cluster is scraped at its loopback address.
         ip if ip.is_loopback() && !is_loopback(host) => Err(format!(
-            "node {} is left out: only its own machine reaches its metrics, at {admin}. Set `[admin] listen = \"{host}:{}\"` \
-             in its node.toml and start it again",
+            "node {} is omitted: its metrics at {admin} are only reachable locally. Set `[admin] listen = \"{host}:{}\"` \
+             in its node.toml and restart it",
             member.name,
             admin.port()
         )),

@@ -1,21 +1,21 @@
-//! Finds the commands that HAProxy refused, and explains them in its words and ours. PURE.
+//! Finds the commands that HAProxy rejected, and reports its error messages with hints. PURE.
 
-/// Beginnings of answers that say that a command was carried out.
+/// Prefixes of responses that indicate success.
 const SUCCESS_PREFIXES: [&str; 5] =
     ["IP changed from", "no need to change", "nothing changed", "port changed from", "New server registered"];
 
-/// Parts of HAProxy's answers, with advice on what to do.
+/// Substrings of HAProxy's error messages, each with a hint.
 const HINTS: [(&str, &str); 4] = [
-    ("No such backend", "write it in HAProxy's file, or say with `--backend` what the backends are called"),
+    ("No such backend", "add it to the HAProxy configuration, or set the backend name with `--backend`"),
     (
         "must use a dynamic load balancing",
-        "no slot is free, and with this algorithm none is added at run time: write a longer `server-template`",
+        "no slot is free, and this algorithm does not support adding servers: use a larger `server-template`",
     ),
     (
         "current server address family",
-        "the slots need an address to begin with: write `init-addr last,192.0.2.1` in their `server-template`",
+        "the slots need an initial address: add `init-addr last,192.0.2.1` to their `server-template`",
     ),
-    ("Permission denied", "its `stats socket` needs `level admin`"),
+    ("Permission denied", "the `stats socket` needs `level admin`"),
 ];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,13 +25,12 @@ pub(super) struct CommandError {
 }
 
 impl CommandError {
-    /// The backend that the command was about: the third word of `set server BACKEND/SERVER …`, and of the other
-    /// commands.
+    /// Returns the command's backend, from the third word of `set server BACKEND/SERVER …` and similar commands.
     pub(super) fn backend(&self) -> &str {
         backend(&self.command)
     }
 
-    /// Whether the backend takes its weights from the file only.
+    /// Whether the command failed because the backend's static algorithm rejects weight changes.
     pub(super) fn is_static_weight_error(&self) -> bool {
         self.response.contains("static LB algorithm")
     }
@@ -42,8 +41,8 @@ fn backend(command: &str) -> &str {
     server.split_once('/').map_or(server, |(backend, _)| backend)
 }
 
-/// The commands of a line that were not carried out, with their answers. An answer ends with an empty line, except
-/// that of an `add server` that is refused, where HAProxy leaves it out.
+/// Returns the failed commands of one line, with their responses. Each response ends with an empty line, except after a
+/// rejected `add server`, where HAProxy omits it.
 pub(super) fn parse(commands: &[String], responses: &str) -> Vec<CommandError> {
     let mut failures = Vec::new();
     let mut lines = responses.lines().peekable();
@@ -63,13 +62,12 @@ pub(super) fn parse(commands: &[String], responses: &str) -> Vec<CommandError> {
     failures
 }
 
-/// Describes refusals, with one line for each cause, however many servers it concerns.
+/// Describes the errors, with one line per cause, however many servers are affected.
 pub(super) fn problems(failures: &[CommandError]) -> Vec<String> {
     let mut problems: Vec<String> = Vec::new();
     for failure in failures {
         let response = failure.response.trim_end_matches('.');
-        // A server that could not be added is missing for the commands after it, whose refusals are then not worth
-        // telling.
+        // After a failed `add server`, the following commands fail with "No such server"; do not report those.
         let is_root_cause =
             |other: &CommandError| other.backend() == failure.backend() && !other.is_missing_server_error();
         if failure.is_missing_server_error() && failures.iter().any(is_root_cause) {
@@ -92,7 +90,7 @@ impl CommandError {
     }
 }
 
-/// Whether no refusal explains why `command` still has to be carried out.
+/// Whether `command` is still pending although no error was reported for its backend.
 pub(super) fn is_unexplained(failures: &[CommandError], command: &str) -> bool {
     failures.iter().all(|failure| failure.backend() != backend(command))
 }
@@ -101,7 +99,7 @@ pub(super) fn is_unexplained(failures: &[CommandError], command: &str) -> bool {
 mod tests {
     use super::*;
 
-    /// The answers are from HAProxy 2.6.12 and 3.5.
+    /// The responses are from HAProxy 2.6.12 and 3.5.
     #[test]
     fn haproxy_errors_are_matched_to_their_commands() {
         let commands = ["set server web/s1 addr 127.0.0.5 port 8080", "set server web/s1 state ready"];
@@ -138,7 +136,7 @@ mod tests {
         let per_server = "No such backend.\nNo such backend.\n\nNo such backend.\n\n";
         let failures = parse(&commands, &per_server.repeat(3));
         assert_eq!(failures.len(), 9, "{failures:?}");
-        let hint = "write it in HAProxy's file, or say with `--backend` what the backends are called";
+        let hint = "add it to the HAProxy configuration, or set the backend name with `--backend`";
         assert_eq!(problems(&failures), [format!("backend be_web: No such backend: {hint}")]);
         assert!(!is_unexplained(&failures, &commands[4]) && is_unexplained(&failures, &add("mail", 1)[0]));
 
@@ -146,7 +144,7 @@ mod tests {
             let add = format!("Backend must use a dynamic load balancing to support dynamic servers.{end}");
             let failures = parse(&commands[..3], &format!("{add}No such server.\n\nNo such server.\n\n"));
             assert_eq!((failures.len(), problems(&failures).len()), (3, 1), "{failures:?}");
-            assert!(problems(&failures)[0].contains("write a longer `server-template`"), "{failures:?}");
+            assert!(problems(&failures)[0].contains("use a larger `server-template`"), "{failures:?}");
         }
     }
 }

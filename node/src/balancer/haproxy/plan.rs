@@ -1,7 +1,7 @@
-//! Decides what HAProxy is told next. PURE: what it should have and what it has in, commands out.
+//! Plans the next commands for HAProxy. PURE: desired and observed state in, commands out.
 //!
-//! In each service new servers come before old ones go, so that there are never fewer than before. The plan for a
-//! HAProxy that has what it should is empty.
+//! Within each service, new servers are enabled before old ones are removed, so that capacity never dips. The plan for
+//! an HAProxy that is in sync is empty.
 
 use flotilla_raft_store::Haproxy;
 
@@ -14,18 +14,18 @@ use crate::balancer::{
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Plan {
     pub(super) commands: Vec<String>,
-    /// Commands that delete servers. HAProxy refuses them while a server has sessions, which is not a fault.
+    /// Commands that delete servers. HAProxy refuses them while a server has sessions, which is not an error.
     pub(super) deletions: Vec<String>,
     pub(super) problems: Vec<String>,
-    /// What HAProxy has now for each endpoint.
+    /// HAProxy's current state for each endpoint.
     pub(super) servers: Vec<status::Server>,
 }
 
-/// Whether the fleet sets the weights of a backend's servers.
+/// Where the weights of a backend's servers come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WeightSource {
     Fleet,
-    /// HAProxy's file sets the weights, because the backend's algorithm is static and takes no others.
+    /// HAProxy's configuration file sets the weights, because the backend's static algorithm rejects changes.
     ConfigFile,
 }
 
@@ -36,7 +36,7 @@ pub(super) fn plan(
     weights: impl Fn(&str) -> WeightSource,
 ) -> Plan {
     let mut plan = Plan::default();
-    // HAProxy balances no UDP.
+    // HAProxy does not balance UDP.
     for service in services.iter().filter(|service| !service.is_udp()) {
         let name = backend_name(&settings.backend, service);
         let backend = Backend {
@@ -57,12 +57,12 @@ struct Backend<'a> {
     settings: &'a Haproxy,
     name: &'a str,
     weights: WeightSource,
-    /// Whether servers that the fleet adds send a PROXY header, although `options` do not say so.
+    /// Whether `send-proxy-v2` is appended to `options` for servers that the fleet adds.
     sends_proxy_header: bool,
 }
 
-/// Whether to add `send-proxy-v2` to new servers. The user's own `send-proxy` or `no-send-proxy-v2` in the options
-/// counts first.
+/// Whether to add `send-proxy-v2` to new servers. An explicit `send-proxy` or `no-send-proxy-v2` in the options takes
+/// precedence.
 fn needs_proxy_header(settings: &Haproxy, service: &Service) -> bool {
     service.accepts_proxy_protocol() && !settings.options.contains("send-proxy")
 }
@@ -118,7 +118,7 @@ impl Backend<'_> {
             }
         }
         plan.commands.extend(leaving);
-        // While this leader does not know all nodes, a server that fits no endpoint may belong to one of them.
+        // While this leader lacks reports from some nodes, an unmatched server may belong to one of them.
         if service.endpoints.iter().any(|endpoint| endpoint.state == EndpointState::Unknown) {
             return;
         }
@@ -132,9 +132,9 @@ impl Backend<'_> {
         }
     }
 
-    /// Takes the server of an endpoint out of `free`: the one with its address, or with the name of its node. A
-    /// server that was added before the nodes began or ceased to take PROXY headers does not count: it goes when
-    /// another one has come.
+    /// Removes and returns the endpoint's server from `free`: the one with its address, or with its node's name. A
+    /// server that was added with a different PROXY protocol setting does not match, and is deleted after its
+    /// replacement has been added.
     fn take_server<'a>(&self, free: &mut Vec<&'a Server>, endpoint: &Endpoint) -> Option<&'a Server> {
         let [name, other] = [self.sends_proxy_header, !self.sends_proxy_header]
             .map(|sends| self.dynamic_server_name(endpoint, sends));
@@ -146,8 +146,8 @@ impl Backend<'_> {
         Some(free.remove(at))
     }
 
-    /// Name of a server that is added at run time. Such a server cannot be changed, so its name says whether it sends
-    /// a PROXY header.
+    /// Returns the name of a server that is added at run time. Its options cannot be changed later, so the name records
+    /// whether it sends a PROXY header.
     fn dynamic_server_name(&self, endpoint: &Endpoint, sends_header: bool) -> String {
         let suffix = if sends_header { ".proxy" } else { "" };
         format!("{}-{}{suffix}", self.settings.prefix, endpoint.node_name)
@@ -176,13 +176,13 @@ impl Backend<'_> {
             WeightSource::Fleet => endpoint.weight,
             WeightSource::ConfigFile => server.initial_weight,
         };
-        // If there is an agent check, its weight is a share of the one in the file.
+        // An agent check sets the weight itself, as a percentage of the configured weight.
         if server.weight != weight && !server.has_agent {
             commands.push(format!("set server {}/{} weight {weight}", self.name, server.name));
         }
     }
 
-    /// Adds a server for an endpoint. A new server begins in maintenance and without its checks (management.txt, `add
+    /// Adds a server for an endpoint. A new server starts in maintenance with its checks disabled (management.txt, `add
     /// server`).
     fn add_server(&self, endpoint: &Endpoint, commands: &mut Vec<String>) {
         let (backend, name) = (self.name, self.dynamic_server_name(endpoint, self.sends_proxy_header));
@@ -207,7 +207,7 @@ fn has_address(server: &Server, endpoint: &Endpoint) -> bool {
     server.address == Some(endpoint.address.ip()) && server.port == endpoint.address.port()
 }
 
-/// Whether a `server-template` made the server, so that its name is the prefix and a number.
+/// Whether the server comes from a `server-template`, that is, its name is the prefix followed by a number.
 fn is_slot(settings: &Haproxy, server: &Server) -> bool {
     let number = server.name.strip_prefix(&settings.prefix).unwrap_or_default();
     !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit())

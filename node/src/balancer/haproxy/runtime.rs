@@ -1,7 +1,7 @@
-//! The protocol of HAProxy's runtime API: a line of commands in, their answers out, on one connection each.
+//! Client for HAProxy's runtime API. Each connection sends one line of commands and reads their responses.
 //!
-//! Answers are text for people. Each ends with an empty line, and an answer without content is that line alone
-//! (management.txt, section 9.3); only `del server` of HAProxy 2.6 leaves the line out.
+//! Responses are human-readable text. Each ends with an empty line, and an empty response is just that line
+//! (management.txt, section 9.3); only `del server` in HAProxy 2.6 omits it.
 
 use std::{io, time::Duration};
 
@@ -10,19 +10,18 @@ use tokio::{
     net::{TcpStream, UnixStream},
 };
 
-/// Longest line of commands, in bytes. HAProxy takes as much as its buffer holds (`tune.bufsize`, 16 KiB by default).
+/// Maximum length of a line of commands, in bytes. HAProxy's limit is its buffer size (`tune.bufsize`, 16 KiB by default).
 const LINE_BYTES_MAX: usize = 8 << 10;
-/// Largest answer, in bytes: the table of 100,000 servers has about half of it.
+/// Maximum response size, in bytes. The state of 100,000 servers takes about half of this.
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
 /// How long connecting may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long an answer may go on without a further byte. HAProxy answers between two events of its loop; one that has
-/// much to do, or is far away, answers in parts.
+/// Maximum time between two reads of a response. A busy or distant HAProxy sends its response in parts.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the whole answer may take.
+/// Timeout for the whole exchange, including connecting.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// Sends a line and returns the answer. `address` is `host:port`, or the path of a unix socket.
+/// Sends a line and returns the response. `address` is `host:port`, or the path of a Unix socket.
 pub(super) async fn exchange(address: &str, line: &str) -> Result<String, String> {
     let response = async {
         match address.starts_with('/') {
@@ -50,13 +49,13 @@ async fn send_and_receive(mut stream: impl AsyncRead + AsyncWrite + Unpin, line:
             return Ok(String::from_utf8_lossy(&response).into_owned());
         }
         if response.len() > RESPONSE_BYTES_MAX {
-            return Err(io::Error::other(format!("the answer is longer than {RESPONSE_BYTES_MAX} bytes")));
+            return Err(io::Error::other(format!("the response is larger than {RESPONSE_BYTES_MAX} bytes")));
         }
     }
 }
 
 fn timeout_error(after: Duration) -> io::Error {
-    io::Error::new(io::ErrorKind::TimedOut, format!("no answer within {after:?}"))
+    io::Error::new(io::ErrorKind::TimedOut, format!("no response within {after:?}"))
 }
 
 /// Splits commands into groups, each with as many as fit into a line.
@@ -88,7 +87,7 @@ mod tests {
         assert_eq!(lines.concat(), commands);
     }
 
-    /// Reads an answer whose parts come with this pause between them.
+    /// Reads a response whose parts arrive `pause` apart.
     async fn read_slow_response(pause: Duration) -> io::Result<String> {
         let (client, mut server) = tokio::io::duplex(64);
         let responding = async move {
@@ -112,6 +111,6 @@ mod tests {
             "Name: HAProxy\n\n"
         );
         let error = read_slow_response(READ_TIMEOUT + Duration::from_secs(1)).await.unwrap_err();
-        assert_eq!(error.to_string(), "no answer within 5s");
+        assert_eq!(error.to_string(), "no response within 5s");
     }
 }

@@ -1,4 +1,4 @@
-//! Reads HAProxy's table of servers, the answer to `show servers state`.
+//! Parses HAProxy's server table, the response to `show servers state`.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -15,21 +15,21 @@ pub(super) struct Server {
     pub(super) port: u16,
     /// The weight that was set; an agent check may make the effective one lower.
     pub(super) weight: u32,
-    /// The weight in HAProxy's file.
+    /// The weight in HAProxy's configuration file.
     pub(super) initial_weight: u32,
     /// Administrative state, with the bits `SRV_ADMF_*` of HAProxy's server-t.h, which documents them as part of the
     /// file format.
     pub(super) admin: u32,
-    /// Operational state; 0 if the server's check says that it is down.
+    /// Operational state; 0 if the server fails its health check.
     pub(super) operational: u32,
-    /// Whether an agent check has a say in weight and state.
+    /// Whether the server has an agent check, which can change its weight and state.
     pub(super) has_agent: bool,
 }
 
-/// Bits of a server in maintenance: forced, inherited, by the resolver, by the host name. 0x04 only says that the
-/// file had the server disabled, and stays when it is ready.
+/// Admin state bits for maintenance: forced, inherited, set by the resolver, set by a host name change. 0x04 only means
+/// that the server is disabled in the configuration file, and stays set after it becomes ready.
 const MAINT: u32 = 0x01 | 0x02 | 0x20 | 0x40;
-/// Bits of a server that drains: forced, inherited.
+/// Admin state bits for draining: forced, inherited.
 const DRAIN: u32 = 0x08 | 0x10;
 
 impl Server {
@@ -43,26 +43,33 @@ impl Server {
     }
 }
 
-/// Reads the table. Its first line is the version, the second names the columns, which later versions add to, and an
-/// empty line ends it: without that end a part of the servers would pass for all.
+/// Parses the table. The first line is the format version, and the second has the column names, to which later HAProxy
+/// versions add. The final empty line is required, so that a truncated table is not mistaken for a complete one.
 pub(super) fn parse(text: &str) -> Result<Backends, String> {
     let mut lines = text.lines();
     match lines.next() {
         Some("1") => {}
         Some(other) if other.starts_with("Unknown command") => {
-            return Err("it does not know the command: is this the address of a `stats socket`, and not the master's (-S)?".to_owned());
+            return Err(
+                "unknown command; is this the address of a `stats socket` rather than the master CLI (-S)?"
+                    .to_owned(),
+            );
         }
-        Some(other) if !other.is_empty() => return Err(format!("\"{other}\" is not a table of version 1")),
-        Some(_) | None => return Err("an empty answer; is its level \"admin\" or \"operator\"?".to_owned()),
+        Some(other) if !other.is_empty() => {
+            return Err(format!("expected table version 1, found \"{other}\""));
+        }
+        Some(_) | None => {
+            return Err("empty response; is the socket's level \"admin\" or \"operator\"?".to_owned());
+        }
     }
-    let header = lines.next().and_then(|line| line.strip_prefix("# ")).ok_or("no names of columns")?;
+    let header = lines.next().and_then(|line| line.strip_prefix("# ")).ok_or("missing column names")?;
     let columns: Vec<&str> = header.split(' ').collect();
     let mut backends = Backends::new();
     loop {
         let line = match lines.next() {
             Some("") => return Ok(backends),
             Some(line) => line,
-            None => return Err("the answer broke off".to_owned()),
+            None => return Err("the response is truncated".to_owned()),
         };
         let fields: Vec<&str> = line.split(' ').collect();
         let field = |name: &str| {
@@ -75,7 +82,7 @@ pub(super) fn parse(text: &str) -> Result<Backends, String> {
         let server = Server {
             name: field("srv_name")?.to_owned(),
             address: field("srv_addr")?.parse().ok(),
-            port: u16::try_from(number("srv_port")?).map_err(|_| format!("no port in \"{line}\""))?,
+            port: u16::try_from(number("srv_port")?).map_err(|_| format!("invalid port in \"{line}\""))?,
             weight: number("srv_uweight")?,
             initial_weight: number("srv_iweight")?,
             admin: number("srv_admin_state")?,
@@ -119,8 +126,8 @@ mod tests {
         let all = format!("{HEADER}{row}{row}\n");
         assert_eq!(parse(&all).unwrap()["web"].len(), 2);
         for end in [HEADER.len(), HEADER.len() + row.len(), all.len() - 1] {
-            assert_eq!(parse(&all[..end]).expect_err("a part is not all"), "the answer broke off");
+            assert_eq!(parse(&all[..end]).expect_err("a partial table"), "the response is truncated");
         }
-        assert!(parse(&format!("{HEADER}\n")).unwrap().is_empty(), "nobody has a server");
+        assert!(parse(&format!("{HEADER}\n")).unwrap().is_empty(), "a table without servers is valid");
     }
 }

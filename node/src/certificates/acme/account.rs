@@ -16,19 +16,19 @@ use tracing::{info, warn};
 use super::{AcmeClient, Cause, Failure, http::HttpsTransport};
 use crate::security;
 
-/// An account that is ready for requests.
+/// An ACME account that is ready to send requests.
 #[derive(Clone)]
 pub(super) struct AccountSession {
-    /// What the fleet had when the account was opened.
+    /// The fleet's issuer record at the time when the account was loaded or created.
     issuer: Arc<Issuer>,
     pub(super) account: Account,
     stored: StoredAccount,
 }
 
-/// The content of [`Issuer::account`]. Version 0.2 stores the credentials alone, and ignores the rest.
+/// The content of [`Issuer::account`]. Version 0.2 stores only the credentials and ignores the other fields.
 #[derive(Clone, Serialize, Deserialize)]
 struct StoredAccount {
-    /// The contact that the CA has; `None`: not known.
+    /// The contact URLs registered with the CA, or `None` if unknown.
     #[serde(default)]
     contact: Option<Vec<String>>,
     #[serde(flatten)]
@@ -104,7 +104,7 @@ impl AcmeClient {
         Ok(account)
     }
 
-    /// Sends the contact to the CA, unless it has that already (RFC 8555 §7.3.2).
+    /// Updates the account's contact at the CA if it has changed (RFC 8555 §7.3.2).
     pub(in crate::certificates) async fn update_contact(&self) -> Result<(), Failure> {
         let fleet = self.replica.fleet();
         let Some(issuer) = &fleet.issuer else { return Ok(()) };
@@ -116,7 +116,7 @@ impl AcmeClient {
         send_contact(&session)
             .await
             .map_err(|error| Failure::from_acme_error(session.account.id(), error))?;
-        // Held so that the account is not replaced in between.
+        // Hold the lock so that the account is not replaced between the check and the write.
         let _guard = self.account.lock().await;
         if self.replica.fleet().issuer.as_ref() == Some(&session.issuer) {
             self.store_account(&StoredAccount {
@@ -129,11 +129,12 @@ impl AcmeClient {
         Ok(())
     }
 
-    /// Finds out whether a failure is due to the account, and drops that if so. The next order then creates another.
+    /// Checks whether a failure was caused by an invalid account, and if so discards the account. The next order then
+    /// creates a new one.
     pub(super) async fn check_account(&self, session: &AccountSession, failure: Failure) -> Failure {
         let is_invalid = match failure.cause {
             Cause::AccountInvalid => true,
-            // RFC 8555 §7.3.6: every request of a deactivated account is unauthorized, also one about the account itself.
+            // RFC 8555 §7.3.6: every request from a deactivated account is unauthorized, even an account update.
             Cause::Unauthorized => send_contact(session).await.is_err_and(|error| {
                 let is_not_valid = matches!(error, Error::Str(_));
                 is_not_valid
@@ -155,10 +156,10 @@ impl AcmeClient {
                 account = session.account.id(),
                 "the CA no longer accepts the ACME account; creating another"
             );
-            // If this fails, the next order finds the same.
+            // If the proposal fails, the next order detects the invalid account again.
             let _failed = self.propose(OrderChange::Account { account: Blob::default() }).await;
         }
-        let message = format!("{}; another account is created", failure.message);
+        let message = format!("{}; a new account will be created", failure.message);
         Failure { cause: Cause::AccountInvalid, message, ..failure }
     }
 
@@ -170,7 +171,7 @@ impl AcmeClient {
     }
 }
 
-/// The account that the fleet has with this issuer's CA.
+/// Returns the stored account, if there is one and it belongs to this issuer's directory.
 fn load_account(fleet: &Fleet, issuer: &Issuer) -> anyhow::Result<Option<StoredAccount>> {
     if issuer.account.is_empty() {
         return Ok(None);

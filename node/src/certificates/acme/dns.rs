@@ -1,4 +1,4 @@
-//! Runs the operator's program for `dns-01`: `PROGRAM set|unset _acme-challenge.HOST VALUE`.
+//! Runs the operator's DNS hook for `dns-01` challenges: `PROGRAM set|unset _acme-challenge.HOST VALUE`.
 
 use std::{process::Stdio, time::Duration};
 
@@ -10,7 +10,7 @@ use tracing::warn;
 
 use super::{AcmeClient, Cause, Failure, failure::sanitize_line};
 
-/// How long the program may take until the record is visible everywhere.
+/// Timeout of the DNS hook, including the time that it waits for the record to propagate.
 const TIMEOUT: Duration = Duration::from_secs(600);
 
 impl AcmeClient {
@@ -20,7 +20,7 @@ impl AcmeClient {
             .map_err(|reason| Failure::new(Cause::DnsCommand, reason))
     }
 
-    /// Removes the record of an order whose challenge is over, if it has one (RFC 8555 §8.4).
+    /// Removes the TXT record of a finished `dns-01` challenge (RFC 8555 §8.4). Does nothing for other challenge types.
     pub(in crate::certificates) async fn unset_record(&self, host: &str, order: &OpenOrder) {
         let Some(challenge) = order.proof.as_ref().filter(|challenge| challenge.kind == ChallengeKind::Dns)
         else {

@@ -1,4 +1,4 @@
-//! Why an attempt to get a certificate has failed, in the CA's own words where it has any.
+//! Classifies ACME failures. Messages include the CA's error text where there is one.
 
 use std::time::Duration;
 
@@ -11,22 +11,22 @@ use super::http::HttpError;
 pub(in crate::certificates) struct Failure {
     pub(in crate::certificates) cause: Cause,
     pub(in crate::certificates) message: String,
-    /// How long the CA wants no further request about this host (`Retry-After`).
+    /// How long the CA requires the client to wait before the next request for this host (`Retry-After`).
     pub(in crate::certificates) retry_after: Option<Duration>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::certificates) enum Cause {
-    /// The CA is unreachable or busy, or something here has failed. An open order can be continued.
+    /// The CA is unreachable or busy, or a local operation failed. An open order can be resumed.
     Temporary,
     RateLimited,
-    /// The CA has refused the order, or failed to validate it.
+    /// The CA rejected the order, or validation failed.
     Rejected,
-    /// The CA has refused a request, possibly because of the account.
+    /// The CA rejected a request as unauthorized, possibly because the account is invalid.
     Unauthorized,
     /// The account is unknown to the CA, or deactivated.
     AccountInvalid,
-    /// `dns_command` has failed, before the CA was asked to validate.
+    /// `dns_command` failed before validation was requested.
     DnsCommand,
 }
 
@@ -39,30 +39,31 @@ impl Failure {
         Self::new(Cause::Temporary, message)
     }
 
-    /// The same failure for an order that the CA has created and that is not stored yet. The next attempt creates another
-    /// one, which counts against the CA's rate limits, so it must back off like a rejection.
+    /// Reclassifies a failure that occurred after the CA created an order but before the order was stored. The next
+    /// attempt creates another order, which counts against the CA's rate limits, so it must back off as after a
+    /// rejection.
     pub(in crate::certificates) fn for_unstored_order(self) -> Self {
         let cause = if self.cause == Cause::Temporary { Cause::Rejected } else { self.cause };
         Self { cause, ..self }
     }
 
-    /// Whether an order that has failed in this way may succeed without `replaces`.
+    /// Whether the failed order might succeed without the `replaces` field (RFC 9773 §5).
     pub(super) fn may_be_due_to_replaces(&self) -> bool {
         match self.cause {
             Cause::Rejected | Cause::Unauthorized => self.retry_after.is_none(),
-            // The library's error for a CA that accepts the order and ignores the field.
+            // `instant_acme` returns this error if the CA accepts the order but ignores the field.
             Cause::Temporary => self.message.starts_with("replaces field mismatch"),
             Cause::RateLimited | Cause::AccountInvalid | Cause::DnsCommand => false,
         }
     }
 
-    /// A problem that the CA reports inside the resource at `url`: a failed validation or issuance.
+    /// Converts a problem document embedded in the resource at `url`, which reports a failed validation or issuance.
     pub(super) fn from_problem(url: &str, problem: &Problem) -> Self {
         let status = problem.status.map(|status| format!(", status {status}")).unwrap_or_default();
         Self::new(Cause::Rejected, format!("{} ({}{status}, at {url})", detail(problem), kind(problem)))
     }
 
-    /// An error of the ACME library. `url` is the resource that was being worked on.
+    /// Converts an `instant_acme` error. `url` is the resource that was being processed.
     pub(super) fn from_acme_error(url: &str, error: Error) -> Self {
         match error {
             Error::Other(other) => match other.downcast::<HttpError>() {
@@ -80,7 +81,7 @@ impl Failure {
             Error::Unsupported(what) => {
                 Self::new(Cause::Rejected, format!("the CA at {url} does not support {what}"))
             }
-            error => Self::temporary(format!("failed to understand the response from {url}: {error}")),
+            error => Self::temporary(format!("invalid response from {url}: {error}")),
         }
     }
 }
@@ -93,7 +94,7 @@ impl From<HttpError> for Failure {
             (Some("accountDoesNotExist"), _) => Cause::AccountInvalid,
             (Some("unauthorized"), _) => Cause::Unauthorized,
             (Some(_), _) | (None, 404) => Cause::Rejected,
-            // Not the CA has answered, but something in front of it.
+            // The response came from an intermediary, not from the CA.
             (None, _) => Cause::Temporary,
         };
         Self { cause, message: error.to_string(), retry_after: error.retry_after }
@@ -106,19 +107,20 @@ impl From<anyhow::Error> for Failure {
     }
 }
 
-/// The last part of a problem's type: `unauthorized`.
+/// Returns the last segment of a problem's type URN, such as `unauthorized`.
 pub(super) fn kind(problem: &Problem) -> &str {
     problem.r#type.as_deref().and_then(|kind| kind.rsplit(':').next()).unwrap_or("about:blank")
 }
 
-/// The CA's own text.
+/// Returns the `detail` texts of a problem and its subproblems as one line.
 pub(super) fn detail(problem: &Problem) -> String {
     let details =
         problem.detail.iter().chain(problem.subproblems.iter().filter_map(|part| part.detail.as_ref()));
     sanitize_line(&details.map(String::as_str).collect::<Vec<_>>().join("; "))
 }
 
-/// Makes text from another program fit for the replicated log and for terminals.
+/// Reduces text from another program to one line of bounded length without control characters, which is safe for the
+/// Raft log and for terminals.
 pub(super) fn sanitize_line(text: &str) -> String {
     const CHARACTERS_MAX: usize = 600;
     let words = text.split(|character: char| character.is_whitespace() || character.is_control());

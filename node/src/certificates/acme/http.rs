@@ -1,5 +1,5 @@
-//! The HTTPS transport of the ACME library. It turns error responses into an [`HttpError`], because the library keeps
-//! neither their URL nor their status nor `Retry-After`.
+//! The HTTPS transport for `instant_acme`. It turns error responses into an [`HttpError`], because the library discards
+//! their URL, status and `Retry-After` header.
 
 use std::{
     fmt,
@@ -18,21 +18,22 @@ use tokio_rustls::TlsConnector;
 
 use super::failure::{detail, kind, sanitize_line};
 
-/// How long a CA may take for one response.
+/// Timeout for one request to the CA.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Largest response. A chain has a few KiB.
+/// Maximum size of a response body, in bytes. A typical chain is a few KiB.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
-/// `Retry-After` for renewal information that comes without one, which the library would discard (RFC 9773 §4.3.3).
+/// Default `Retry-After` for renewal information (RFC 9773 §4.3.3). `instant_acme` discards such a response if it lacks
+/// the header.
 const RENEWAL_INFO_RETRY_AFTER: HeaderValue = HeaderValue::from_static("21600");
-/// Longest excerpt of a response that is no problem document.
+/// Maximum length of the excerpt taken from a response that is not a problem document.
 const EXCERPT_CHARACTERS_MAX: usize = 120;
 
-/// Every request has a connection of its own: there are ten for a certificate.
+/// An HTTPS client that opens a new connection for each request. A certificate takes only about ten requests.
 pub(super) struct HttpsTransport {
     pub(super) tls: Arc<ClientConfig>,
 }
 
-/// A response that is an error, or a web page.
+/// An error response, or a successful response whose body is HTML.
 #[derive(Debug)]
 pub(super) struct HttpError {
     url: String,
@@ -68,7 +69,7 @@ impl HttpClient for HttpsTransport {
 }
 
 impl HttpError {
-    /// `None`: the library can handle the response.
+    /// Returns the error in a response, or `None` if `instant_acme` can handle the response itself.
     pub(super) fn from_response(url: &str, response: &Response<Bytes>, now: SystemTime) -> Option<Self> {
         let (status, body) = (response.status(), response.body());
         if status.is_success() && !body.trim_ascii_start().starts_with(b"<") {
@@ -98,7 +99,7 @@ impl fmt::Display for HttpError {
 
 impl std::error::Error for HttpError {}
 
-/// Parses seconds or a date (RFC 9110 §10.2.3).
+/// Parses a `Retry-After` value, which is a number of seconds or an HTTP date (RFC 9110 §10.2.3).
 fn retry_after(value: &str, now: SystemTime) -> Option<Duration> {
     let date = || Some(httpdate::parse_http_date(value).ok()?.duration_since(now).unwrap_or_default());
     value.parse().ok().map(Duration::from_secs).or_else(date)

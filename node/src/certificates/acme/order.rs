@@ -1,4 +1,4 @@
-//! One certificate, from its order to its arrival in the fleet.
+//! Runs one ACME order, from its creation until the certificate is stored in the fleet.
 
 use std::{sync::Arc, time::Duration};
 
@@ -28,13 +28,14 @@ const POLL_POLICY: RetryPolicy = RetryPolicy::new()
     .initial_delay(Duration::from_millis(250))
     .backoff(1.5)
     .timeout(Duration::from_secs(120));
-/// How long to wait for nodes that do not serve the challenge response yet. The CA may reach one that does.
+/// How long to wait for all nodes to serve the challenge response. Validation then proceeds anyway, since the CA may
+/// reach a node that is ready.
 const NODES_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often balancers are checked while an order waits for them.
 const BALANCER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl AcmeClient {
-    /// Gets a certificate for `host`, or records why that has failed and when to try again.
+    /// Obtains a certificate for `host`. On failure, records the error and the time of the next attempt.
     pub(in crate::certificates) async fn order(&self, host: &str) {
         let before = self.order_state(host).unwrap_or_default();
         let failure = match self.account().await {
@@ -61,7 +62,7 @@ impl AcmeClient {
             true => OrderChange::RecordFailure { host, problem, not_before, ends },
             false => OrderChange::Fail { host, problem, not_before, ends },
         };
-        // If this is lost with the leader, the next one finds out for itself.
+        // If the proposal is lost in a leader change, the new leader retries and sees the failure itself.
         let _lost = self.propose(change).await;
     }
 
@@ -75,7 +76,7 @@ impl AcmeClient {
         if order.state().status == OrderStatus::Pending {
             self.request_validation(&mut order, &open, session.settings(), host).await?;
             match order.poll_ready(&POLL_POLICY).await {
-                // The challenge has the better explanation.
+                // The challenge has a more specific error than the order; it is fetched below.
                 Ok(_) | Err(Error::Api(_)) if order.state().status != OrderStatus::Pending => {}
                 result => drop(result.map_err(failed)?),
             }
@@ -88,7 +89,7 @@ impl AcmeClient {
             order.finalize_csr(&signing_request(&key, host)?).await.map_err(failed)?;
         }
         let chain = order.poll_certificate(&POLL_POLICY).await.map_err(failed)?;
-        // A leader that stops in between finds the order valid, and gets here again.
+        // If the leader fails before the certificate is stored, the next one finds the order valid and resumes here.
         self.unset_record(host, &open).await;
         self.store_certificate(session, host, chain, key, &open).await
     }
@@ -107,7 +108,7 @@ impl AcmeClient {
         let current = fleet.certificates.get(host).filter(|existing| existing.origin != Origin::Internal);
         let current = current.and_then(|existing| CertificateInfo::of(&existing.chain));
         check_issued(host, &open.url, &checked.facts, current.as_ref(), certificates::now())?;
-        // An import or another CA has ended the order meanwhile.
+        // An import or a change of CA may have cancelled the order in the meantime.
         let is_current =
             fleet.issuer.as_ref().is_some_and(|now| now.settings.directory == session.settings().directory);
         if !is_current || !fleet.orders.contains_key(host) {
@@ -138,7 +139,8 @@ impl AcmeClient {
         Ok(open)
     }
 
-    /// A renewal names the certificate that it replaces (RFC 9773 §5), which exempts it from rate limits.
+    /// Creates an order at the CA. A renewal identifies the certificate that it replaces (RFC 9773 §5), which exempts
+    /// it from rate limits.
     async fn new_order(&self, session: &AccountSession, host: &str) -> Result<Order, Failure> {
         let settings = session.settings();
         let identifiers = [host.parse().map_or_else(|_| Identifier::Dns(host.to_owned()), Identifier::Ip)];
@@ -149,7 +151,8 @@ impl AcmeClient {
         let failed = |error| Failure::from_acme_error(&settings.directory, error);
         if let Some(replaced) = renewal_info::identifier(&self.replica.fleet(), host) {
             match session.account.new_order(&request().replaces(replaced)).await.map_err(failed) {
-                // The certificate may be of another CA or account, or replaced already; or the CA ignores the field.
+                // Retry without `replaces`: the certificate may belong to another CA or account or be replaced already,
+                // or the CA ignores the field.
                 Err(failure) if failure.may_be_due_to_replaces() => {}
                 result => return result,
             }
@@ -180,18 +183,20 @@ impl AcmeClient {
         let Some(kind) = plan::challenge_type(&allowed, host, failures) else {
             let reason = match host.starts_with("*.") {
                 true => {
-                    "a wildcard needs dns-01: name a program in `[certificates] dns_command` of every node"
+                    "a wildcard certificate requires dns-01: set `[certificates] dns_command` on every node"
                 }
-                false => "the CA offers none of the challenge types in `challenges` of `[acme]`",
+                false => "the CA offers none of the challenge types listed in `[acme] challenges`",
             };
             return Err(Failure::new(Cause::Rejected, reason));
         };
-        let challenge = authorization.challenge(to_challenge_type(kind)).context("the challenge is gone")?;
+        let challenge = authorization
+            .challenge(to_challenge_type(kind))
+            .context("the CA no longer offers the challenge")?;
         let key_authorization = challenge.key_authorization().as_str().to_owned();
         Ok(Some(Challenge { kind, token: challenge.token.clone(), answer: key_authorization }))
     }
 
-    /// Publishes the challenge response and asks the CA to validate it, unless an earlier attempt has.
+    /// Publishes the challenge response and requests validation, unless an earlier attempt already did.
     async fn request_validation(
         &self,
         order: &mut Order,
@@ -209,8 +214,8 @@ impl AcmeClient {
             return Ok(());
         }
         let challenge = authorization.challenge(to_challenge_type(selected.kind));
-        let mut challenge =
-            challenge.ok_or_else(|| Failure::new(Cause::Rejected, "the challenge is gone"))?;
+        let mut challenge = challenge
+            .ok_or_else(|| Failure::new(Cause::Rejected, "the CA no longer offers the challenge"))?;
         if challenge.status != ChallengeStatus::Pending {
             return Ok(());
         }
@@ -241,7 +246,7 @@ impl AcmeClient {
         }
     }
 
-    /// Waits until every live node has acted on the log up to `index`: the CA may connect to any of them.
+    /// Waits until every live node has applied the Raft log up to `index`, because the CA may connect to any of them.
     async fn wait_for_nodes(&self, index: u64) {
         let all_applied = async {
             let mut reports = self.replica.reports.changes();
@@ -273,8 +278,8 @@ impl AcmeClient {
     }
 }
 
-/// Decides whether the certificate of the order at `url` is stored in place of `current`. `now` is in seconds since 1970.
-/// PURE.
+/// Checks whether the certificate issued for the order at `url` may replace `current`. `now` is in seconds since the
+/// Unix epoch. PURE.
 fn check_issued(
     host: &str,
     url: &str,
@@ -283,7 +288,7 @@ fn check_issued(
     now: i64,
 ) -> Result<(), Failure> {
     if !issued.covers(host) {
-        return Err(unusable_certificate(url, &format!("it is not for {host}")));
+        return Err(unusable_certificate(url, &format!("it does not cover {host}")));
     }
     let validity = |info: &CertificateInfo| Validity::at(now, info.not_before, info.not_after);
     if !current.is_some_and(|current| current.covers(host) && validity(current) == Validity::Valid) {
@@ -291,15 +296,15 @@ fn check_issued(
     }
     match validity(issued) {
         Validity::Valid => Ok(()),
-        Validity::Expired => Err(unusable_certificate(url, "it has expired; check the clocks")),
+        Validity::Expired => Err(unusable_certificate(url, "it has expired; check the system clock")),
         Validity::NotYetValid => Err(Failure::temporary(format!(
-            "the certificate of {url} is not valid yet, so the current one stays"
+            "the certificate issued for order {url} is not valid yet; keeping the current one"
         ))),
     }
 }
 
 fn unusable_certificate(url: &str, reason: &str) -> Failure {
-    Failure::new(Cause::Rejected, format!("the certificate of {url} is useless: {reason}"))
+    Failure::new(Cause::Rejected, format!("the certificate issued for order {url} is unusable: {reason}"))
 }
 
 fn to_challenge_type(kind: ChallengeKind) -> ChallengeType {
@@ -314,7 +319,7 @@ async fn invalid_order_failure(order: &mut Order) -> Failure {
     let (url, order_error) = (order.url().to_owned(), order.state().error.clone());
     let mut authorizations = order.authorizations();
     while let Some(Ok(mut authorization)) = authorizations.next().await {
-        // What was read before the validation does not have the outcome.
+        // The cached authorization predates the validation and lacks its result.
         let Ok(state) = authorization.refresh().await else { continue };
         let mut failed =
             state.challenges.iter().filter_map(|challenge| Some((&challenge.url, challenge.error.as_ref()?)));
@@ -328,7 +333,7 @@ async fn invalid_order_failure(order: &mut Order) -> Failure {
     }
 }
 
-/// The certificate signing request (RFC 2986) in DER. `key` is PEM.
+/// Builds a DER-encoded certificate signing request (RFC 2986). `key` is PEM.
 fn signing_request(key: &[u8], host: &str) -> anyhow::Result<Vec<u8>> {
     let mut params = CertificateParams::new([host.to_owned()])?;
     params.distinguished_name = DistinguishedName::new();

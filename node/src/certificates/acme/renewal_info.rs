@@ -1,4 +1,4 @@
-//! Asks the CA when a certificate should be renewed (RFC 9773).
+//! Fetches ACME Renewal Information (ARI, RFC 9773): the CA's suggested renewal window for a certificate.
 
 use std::time::Duration;
 
@@ -10,14 +10,15 @@ use tracing::debug;
 use super::{AcmeClient, Cause, Failure};
 use crate::certificates::timestamp;
 
-/// When the CA is asked again if it has no information (RFC 9773 §4.3.3), and if it was not reachable.
+/// Delay before the next poll if the CA has no renewal information (RFC 9773 §4.3.3). The shorter delay below applies
+/// if the CA was unreachable.
 const POLL_AFTER_ERROR: Duration = Duration::from_secs(6 * 3600);
 const POLL_AFTER_TEMPORARY_ERROR: Duration = Duration::from_secs(15 * 60);
-/// The shortest and the longest pause that a CA may ask for.
+/// Minimum and maximum delay between polls. The CA's `Retry-After` is clamped to this range.
 const POLL_INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(24 * 3600));
 
 pub(in crate::certificates) struct RenewalInfo {
-    /// `None`: the CA has named none.
+    /// The suggested renewal window, or `None` if the CA did not provide one.
     pub(in crate::certificates) window: Option<(Timestamp, Timestamp)>,
     pub(in crate::certificates) next_poll_after: Duration,
 }
@@ -50,7 +51,7 @@ impl AcmeClient {
     }
 }
 
-/// How a CA names the certificate that the fleet has ordered under `name` (RFC 9773 §4.1).
+/// Returns the ARI identifier (RFC 9773 §4.1) of the ACME certificate stored under `name`.
 pub(super) fn identifier(fleet: &Fleet, name: &str) -> Option<CertificateIdentifier<'static>> {
     let certificate = fleet.certificates.get(name).filter(|existing| existing.origin == Origin::Ordered)?;
     let der = CertificateDer::from_pem_slice(certificate.chain.as_bytes()).ok()?;

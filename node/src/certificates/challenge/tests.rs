@@ -146,5 +146,5 @@ fn validation_waits_for_health_checks_and_managed_balancers_until_the_timeout() 
     fleet.assignments.clear();
     assert!(!is_routed(&fleet, &app, Timestamp(60_000), |_| true), "no node has the port open yet");
     issue(&mut fleet);
-    assert_eq!(apps_to_route(&fleet, "shop.example", 443), [], "a renewal waits for nothing");
+    assert_eq!(apps_to_route(&fleet, "shop.example", 443), [], "a renewal does not wait for balancers");
 }

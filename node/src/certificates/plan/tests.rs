@@ -32,7 +32,7 @@ fn open_order() -> Order {
     Order { open: Some(open), ..Order::default() }
 }
 
-/// A fleet whose certificates have all arrived at its beginning.
+/// A test case: a fleet whose certificates were all stored at the start of its clock.
 #[derive(Default)]
 struct Case {
     fleet: Fleet,
@@ -40,7 +40,7 @@ struct Case {
     validities: BTreeMap<String, CertificateValidity>,
 }
 
-/// `hosts` are words such as `a.test=acme`.
+/// Builds a case from space-separated `HOST=KIND` entries, such as `a.test=acme`.
 fn with_desired(hosts: &str) -> Case {
     let entries = hosts.split_whitespace().map(|word| word.split_once('=').unwrap());
     Case { desired: entries.map(|(host, kind)| (host.to_owned(), origin(kind))).collect(), ..Case::default() }

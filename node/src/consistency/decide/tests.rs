@@ -57,7 +57,7 @@ fn peer(words: &str) -> PeerState {
     }
 }
 
-/// A node of another cluster. The first word is the id of that.
+/// A node of a related cluster. The first word is the id of that cluster.
 fn related_node(words: &str) -> RelatedNode {
     let has = |word| words.split(' ').any(|flag| flag == word);
     RelatedNode {
@@ -79,7 +79,7 @@ fn related_node(words: &str) -> RelatedNode {
     }
 }
 
-/// `others` are peers if they begin with a digit, and rivals otherwise.
+/// Checks one decision. Entries of `others` that begin with a digit are peers; the rest are nodes of related clusters.
 #[track_caller]
 fn check(local: &str, others: &[&str], expected: &str) {
     let (peers, related): (Vec<&str>, Vec<&str>) =
@@ -174,10 +174,10 @@ fn a_quorum_that_accepted_writes_never_joins_a_recovered_cluster() {
     check("leads", &["c leads lacks-ours wrote"], "alarm");
     check("leads", &["c leads"], "alarm");
     check("starts", &["c leads wrote", "2 leads"], "alarm");
-    // One of its nodes restarts.
+    // A node of the original cluster restarts.
     check("", &["c leads lacks-ours outlived"], "alarm");
     check("starts", &["c leads", "2 keeps"], "alarm");
-    // The recovered cluster has every write of this one, and more.
+    // The recovered cluster has every write of the original, and more.
     check("leads", &["c leads wrote"], "rejoin c");
 }
 

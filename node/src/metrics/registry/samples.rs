@@ -1,4 +1,4 @@
-//! All series with their values, for whoever sends them somewhere.
+//! Snapshots of all series and their values, for push exporters.
 
 use std::{
     collections::BTreeMap,
@@ -11,9 +11,9 @@ use flotilla_proxy::metrics::families::Family;
 use super::{Registry, Value as Counted};
 use crate::metrics::families;
 
-/// All series at one moment, by what they count.
+/// A snapshot of all series, grouped by metric family.
 pub(crate) struct Samples {
-    /// When counting began.
+    /// The start time of all cumulative metrics.
     pub(crate) since: SystemTime,
     pub(crate) now: SystemTime,
     pub(crate) families: Vec<(Family, Vec<Sample>)>,
@@ -29,7 +29,8 @@ pub(crate) struct Sample {
 pub(crate) enum Value {
     Integer(u64),
     Float(f64),
-    /// A sample is in the first bucket whose bound it does not exceed; the last one has none.
+    /// `counts` is not cumulative: an observation is in the first bucket whose bound it does not exceed. The last
+    /// bucket has no bound.
     Histogram {
         bounds: &'static [f64],
         counts: Vec<u64>,

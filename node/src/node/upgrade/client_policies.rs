@@ -1,8 +1,8 @@
 //! Keeps revocation working for the connections that an upgraded process still drains.
 //!
-//! That process is no member any more, so it gets no new secrets or specs. Instead, the serving process publishes its client
-//! CAs and CRLs on a local socket, as lines of JSON, and draining processes enforce them. After a further upgrade they
-//! reconnect to the next serving process.
+//! The old process is no longer a member, so it gets no new secrets or specs. Instead, the serving process publishes
+//! its client CAs and CRLs on a local socket, as lines of JSON, and draining processes enforce them. After a further
+//! upgrade they reconnect to the next serving process.
 
 use std::{
     convert::Infallible,
@@ -27,7 +27,7 @@ use tracing::{debug, error, warn};
 
 use super::control_socket::{address, check_peer_uid, listen};
 
-/// Not the socket for upgrade requests: version 0.2 takes any message there for one.
+/// The socket's name. It is separate from the control socket, where version 0.2 treats any message as an upgrade request.
 const SOCKET: &str = "client-policies";
 /// How often policies are checked for changes, and how long to wait before the next attempt after a failure.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -38,9 +38,9 @@ struct Update {
     app: String,
     address: SocketAddr,
     is_optional: bool,
-    /// In base64.
+    /// The client CA bundle, in base64.
     ca: String,
-    /// In base64.
+    /// The certificate revocation lists, in base64.
     crls: Option<String>,
 }
 
@@ -95,7 +95,7 @@ async fn send_updates(mut stream: UnixStream, proxy: Proxy) -> io::Result<()> {
             stream.write_all(&line).await?;
         }
         sent = current;
-        // A subscriber sends nothing, so a read ends only when it has gone.
+        // A subscriber sends nothing, so a read completes only when it disconnects.
         if timeout(INTERVAL, stream.read_u8()).await.is_ok() {
             return Ok(());
         }

@@ -1,8 +1,8 @@
-//! Receives requests for an upgrade: from `flotilla node upgrade` on the same machine, through a socket that is named
-//! after the data directory and hears only the node's user and root, or by SIGHUP. The socket is no file: many programs
-//! cannot copy a directory that has one in it.
+//! Receives upgrade requests, either as SIGHUP or from `flotilla node upgrade` on the same machine. The latter uses a
+//! Unix socket that is named after the data directory and accepts only the node's user and root. It is an abstract
+//! socket, because many tools cannot copy a directory that contains a socket file.
 //!
-//! There is no way over the network: whoever can name a program to run could run anything.
+//! Upgrades cannot be requested over the network: choosing the binary amounts to running arbitrary code.
 
 use std::{
     fs,
@@ -54,11 +54,11 @@ enum Reply {
     Failed(String),
 }
 
-/// A request for an upgrade, and the way to answer it.
+/// An upgrade request, with the connection for its response.
 #[derive(Debug, Default)]
 pub(in super::super) struct UpgradeRequest {
     pub(super) binary: Option<PathBuf>,
-    /// Connection for the answer; `None` if a signal asked, whose answer is in the log.
+    /// The connection for the response; `None` for SIGHUP, whose outcome is only logged.
     reply: Option<UnixStream>,
 }
 
@@ -66,14 +66,14 @@ impl UpgradeRequest {
     pub(super) fn respond(self, outcome: Result<String, String>) {
         let Some(mut stream) = self.reply else { return };
         let reply = outcome.map_or_else(Reply::Failed, Reply::Done);
-        let line = serde_json::to_string(&reply).expect("text is JSON");
+        let line = serde_json::to_string(&reply).expect("a string serializes to JSON");
         if let Err(err) = writeln!(stream, "{line}") {
-            warn!(error = %err, "who asked for the upgrade has gone");
+            warn!(error = %err, "failed to send the upgrade result to the client");
         }
     }
 }
 
-/// Takes requests until the future is dropped.
+/// Accepts upgrade requests until the future is dropped.
 pub(in super::super) async fn run(
     data_dir: PathBuf,
     events: mpsc::Sender<UpgradeEvent>,
@@ -81,14 +81,14 @@ pub(in super::super) async fn run(
     let listener = match listen(&data_dir, SOCKET) {
         Ok(listener) => Some(listener),
         Err(err) => {
-            warn!(error = %err, "`flotilla node upgrade` will not find this node; SIGHUP upgrades it");
+            warn!(error = %err, "failed to listen for `flotilla node upgrade`; use SIGHUP to upgrade this node");
             None
         }
     };
-    // A terminal that is closed sends SIGHUP as well, and then the node should end.
+    // Closing a terminal also sends SIGHUP, and in that case the node should exit.
     let mut hangup = match io::stdin().is_terminal() {
         true => None,
-        false => Some(signal(SignalKind::hangup()).context("listen for SIGHUP")?),
+        false => Some(signal(SignalKind::hangup()).context("failed to listen for SIGHUP")?),
     };
     loop {
         let accepted = async {
@@ -97,7 +97,7 @@ pub(in super::super) async fn run(
                 None => std::future::pending().await,
             }
         };
-        // Cancel-safe: both take one or nothing.
+        // Cancel-safe: neither a signal nor a connection is lost.
         let request = tokio::select! {
             () = wait_for_sighup(hangup.as_mut()) => UpgradeRequest::default(),
             accepted = accepted => {
@@ -107,7 +107,7 @@ pub(in super::super) async fn run(
                     Ok(request) => match request.await? {
                         Ok(request) => request,
                         Err(err) => {
-                            warn!(error = %err, "a request for an upgrade cannot be read");
+                            warn!(error = %err, "failed to read an upgrade request");
                             continue;
                         }
                     },
@@ -126,8 +126,8 @@ async fn wait_for_sighup(hangup: Option<&mut Signal>) {
     }
 }
 
-/// The name of the socket in the kernel's own table, which has no files and no permissions (unix(7)). A copy of the
-/// directory has another one.
+/// Returns the socket's address in the abstract namespace, which has no files and no permissions (unix(7)). It is
+/// derived from the directory's device and inode, so a copy of the directory has a different address.
 pub(super) fn address(data_dir: &Path, name: &str) -> io::Result<SocketAddr> {
     let directory = fs::metadata(data_dir)?;
     SocketAddr::from_abstract_name(format!("flotilla {name} {} {}", directory.dev(), directory.ino()))
@@ -139,14 +139,15 @@ pub(super) fn listen(data_dir: &Path, name: &str) -> io::Result<UnixListener> {
     UnixListener::from_std(listener)
 }
 
-/// Fails unless root or `user` has the other end.
+/// Fails unless the peer of the socket runs as root or as `user`.
 pub(super) fn check_peer_uid(stream: &impl AsFd, user: u32) -> io::Result<()> {
     let peer_uid = getsockopt(stream, PeerCredentials)?.uid();
     match peer_uid == 0 || peer_uid == user {
         true => Ok(()),
-        false => {
-            Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("user {peer_uid} has the other end")))
-        }
+        false => Err(io::Error::new(
+            io::ErrorKind::PermissionDenied,
+            format!("the peer runs as unauthorized user {peer_uid}"),
+        )),
     }
 }
 
@@ -160,22 +161,24 @@ fn read_request(stream: UnixStream) -> io::Result<UpgradeRequest> {
     Ok(UpgradeRequest { binary: binary.filter(|_| !is_guess), reply: Some(stream) })
 }
 
-/// Asks the node of a data directory on this machine to let `binary` take over; `None` means the program that it
-/// runs. Returns the outcome as a sentence.
+/// Upgrades the local node that uses `data_dir` to `binary`, or to the binary at the path it was started from if that
+/// is `None`. Returns a message that describes the result.
 ///
 /// # Errors
 ///
-/// Says why the node goes on as it was, or that none runs there.
+/// Fails if no node is running there, or if the upgrade fails. In the latter case the old process keeps running.
 pub fn upgrade(data_dir: &Path, binary: Option<&Path>) -> anyhow::Result<String> {
-    let not_running = || format!("no node that can be upgraded runs with {}", data_dir::describe(data_dir));
+    let not_running = || format!("no upgradable node is running with {}", data_dir::describe(data_dir));
     let address = address(data_dir, SOCKET).with_context(not_running)?;
     let mut stream = UnixStream::connect_addr(&address).with_context(not_running)?;
     let owner = fs::metadata(data_dir)?.uid();
-    check_peer_uid(&stream, owner)
-        .with_context(|| format!("ask the node of {}", data_dir::describe(data_dir)))?;
+    check_peer_uid(&stream, owner).with_context(|| {
+        format!("failed to verify the owner of the node with {}", data_dir::describe(data_dir))
+    })?;
     let request = match binary {
         Some(binary) => {
-            let path = program::absolute(binary).with_context(|| format!("find {}", binary.display()))?;
+            let path =
+                program::absolute(binary).with_context(|| format!("failed to find {}", binary.display()))?;
             Request { binary: Some(path), is_guess: false }
         }
         None => {
@@ -184,12 +187,12 @@ pub fn upgrade(data_dir: &Path, binary: Option<&Path>) -> anyhow::Result<String>
     };
     writeln!(stream, "{}", serde_json::to_string(&request)?)?;
     let mut line = String::new();
-    BufReader::new(stream).read_line(&mut line).context("wait for the node")?;
+    BufReader::new(stream).read_line(&mut line).context("failed to read the node's response")?;
     if line.is_empty() {
-        bail!("the node ended before it was upgraded: its log says why");
+        bail!("the node exited before the upgrade finished; see its log");
     }
     match serde_json::from_str(&line)? {
         Reply::Done(message) => Ok(message),
-        Reply::Failed(reason) => bail!("the node goes on as it was: {reason}"),
+        Reply::Failed(reason) => bail!("upgrade failed, the old process keeps running: {reason}"),
     }
 }

@@ -1,5 +1,5 @@
-//! The side of the process that takes over. Until it reports that it serves it may fail at any point, and only the
-//! process before it notices.
+//! The new process's side of an upgrade. Until it reports that it is serving, it may fail at any point, and only the
+//! old process notices.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,10 +40,10 @@ use crate::{
     sockets,
 };
 
-/// How often a process checks that the one which keeps it is still there.
+/// How often this process checks that the supervisor is still running.
 const PARENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The process before this one, which serves and waits.
+/// A connection to the old process, which keeps serving while it waits for this one.
 pub(crate) struct OldProcess {
     channel: IpcChannel,
     hello: Hello,
@@ -51,23 +51,23 @@ pub(crate) struct OldProcess {
 }
 
 impl OldProcess {
-    /// Reads the first message of the process that started this one.
+    /// Reads the first message from the old process, and confirms that this process can take over.
     pub(crate) fn handshake() -> anyhow::Result<Self> {
         let stream =
-            UnixStream::from(io::stdin().as_fd().try_clone_to_owned().context("take the standard input")?);
+            UnixStream::from(io::stdin().as_fd().try_clone_to_owned().context("failed to duplicate stdin")?);
         let mut channel = IpcChannel::new(stream);
         channel.set_timeout(PREPARE_TIMEOUT)?;
         let hello: Hello = channel.receive().context(
-            "hear from a node: `--take-over` is for a process that a node starts, see `flotilla node upgrade`",
+            "failed to read the upgrade handshake: `--take-over` is for internal use, see `flotilla node upgrade`",
         )?;
-        let bytes = channel.receive_bytes(hello.fleet_bytes).context("hear what is served")?;
+        let bytes = channel.receive_bytes(hello.fleet_bytes).context("failed to receive the fleet state")?;
         let mut this = Self { channel, hello, fleet: None };
         if !bytes.is_empty() {
             match decode_fleet(&bytes) {
                 Ok(fleet) => this.fleet = Some(fleet),
                 Err(err) => {
                     let version = env!("CARGO_PKG_VERSION");
-                    let reason = format!("{version} does not know what the fleet has stored: {err}");
+                    let reason = format!("version {version} cannot decode the fleet state: {err}");
                     this.report_failure(&reason);
                     bail!(reason);
                 }
@@ -81,23 +81,23 @@ impl OldProcess {
         self.hello.workers.max(1)
     }
 
-    /// The process that passes signals on to this one, see [`Hello::keeper`]; `None` if there is none.
+    /// The supervisor, which forwards signals to this process, see [`Hello::keeper`]; `None` if there is none.
     pub(crate) fn supervisor(&self) -> Option<Pid> {
         (self.hello.keeper != 0).then(|| Pid::from_raw(self.hello.keeper))
     }
 
-    /// Whether the previous process can use its store. If so, this one has to as well.
+    /// Whether the old process can use its store. If so, this process must be able to open it too.
     pub(crate) fn has_store(&self) -> bool {
         !self.hello.disk_fails
     }
 
-    /// What the previous process served when it started this one; `None` if it belongs to no cluster.
+    /// The state that the old process served when it started this one; `None` if it belongs to no cluster.
     pub(crate) fn last_known_good(&self, config: &Config) -> Option<LastKnownGood> {
         self.fleet.clone().map(|fleet| build_state(NodeId(self.hello.node), fleet, config))
     }
 
-    /// Prepares everything that serves, reports that, and takes the sockets over. Returns what the node served last;
-    /// `None` if it belongs to no cluster.
+    /// Prepares all served generations, reports that it is ready, and receives the sockets. Returns the state that the
+    /// node served last; `None` if it belongs to no cluster.
     pub(crate) async fn prepare(
         &mut self,
         config: &Config,
@@ -112,10 +112,12 @@ impl OldProcess {
         info!(generations = self.hello.well.len(), before = self.hello.version, "ready to take over");
         self.channel.send(&ChildMessage::Ready)?;
         let Handoff { node, fleet_bytes, apps, own } =
-            self.channel.receive().context("wait for the sockets")?;
-        let fleet = self.channel.receive_bytes(fleet_bytes).context("hear what was served last")?;
+            self.channel.receive().context("failed to receive the handoff")?;
+        let fleet =
+            self.channel.receive_bytes(fleet_bytes).context("failed to receive the final fleet state")?;
         let count = apps.iter().map(|(_, _, sockets)| sockets).sum::<usize>() + own.len();
-        let mut sockets = self.channel.receive_sockets(count).context("take the sockets")?.into_iter();
+        let mut sockets =
+            self.channel.receive_sockets(count).context("failed to receive the sockets")?.into_iter();
         let apps = apps.into_iter().map(|(address, port, count)| InheritedPort {
             address,
             port,
@@ -141,19 +143,18 @@ impl OldProcess {
         failed.next().map_or(Ok(()), |(reason, app)| Err(format!("app {app} does not serve: {reason}")))
     }
 
-    /// Reports that this process serves. The one before it then ends with its last session.
+    /// Reports that this process is serving. The old process then drains its sessions and exits.
     pub(crate) fn report_serving(&mut self) -> anyhow::Result<()> {
-        self.channel.send(&ChildMessage::Serves).context("tell the process before this one")
+        self.channel.send(&ChildMessage::Serves).context("failed to notify the old process")
     }
 
     pub(crate) fn report_failure(&mut self, reason: &str) {
-        // If the other process does not get the message, it sees that the line is closed.
+        // If this message is lost, the old process still notices that the channel is closed.
         let _ignored = self.channel.send(&ChildMessage::Fails { why: reason.to_owned() });
     }
 }
 
-/// Prepares what serves with an agent of its own, for a fleet that asks this node to be ready for everything and to
-/// serve nothing.
+/// Prepares the served generations with a temporary agent, whose desired state is to prepare everything and serve nothing.
 async fn warm_up(
     me: NodeId,
     fleet: &Fleet,
@@ -175,10 +176,10 @@ async fn warm_up(
             }
         }
     };
-    // Cancel-safe: the agent that takes over from this one looks at what is there.
+    // Cancel-safe: the next agent starts from the proxy's actual state.
     tokio::select! {
         ready = ready => ready,
-        ended = agent.run(CancellationToken::new()) => ended.context("prepare what serves"),
+        ended = agent.run(CancellationToken::new()) => ended.context("failed to prepare the apps"),
     }
 }
 
@@ -192,7 +193,7 @@ fn build_state(node: NodeId, fleet: Fleet, config: &Config) -> LastKnownGood {
     LastKnownGood { identity, fleet: Arc::new(fleet) }
 }
 
-/// Generations that serve well in the process before this one, and are not ready here yet.
+/// Returns the generations that are healthy in the old process, but not yet ready in this one.
 fn pending_generations(running: &RunningState, healthy: &BTreeSet<&str>) -> anyhow::Result<Vec<String>> {
     let mut waiting = Vec::new();
     let mut known = BTreeSet::new();
@@ -216,7 +217,7 @@ fn pending_generations(running: &RunningState, healthy: &BTreeSet<&str>) -> anyh
     Ok(waiting)
 }
 
-/// The fleet, changed so that this node only prepares what it is asked to serve.
+/// Returns a copy of the fleet state in which this node only prepares the generations that it should serve.
 fn prepare_only(fleet: &Fleet, me: NodeId) -> Fleet {
     let mut fleet = fleet.clone();
     // Ports for ACME challenges are opened by the agent that serves, which also closes them again.
@@ -238,13 +239,13 @@ fn prepare_only(fleet: &Fleet, me: NodeId) -> Fleet {
     fleet
 }
 
-/// Ends this process when the one that passes signals on to it ends. That may be its parent's parent at first.
+/// Makes this process exit when the supervisor does. The supervisor may be its grandparent at first.
 pub(crate) async fn exit_with_supervisor(supervisor: Pid) -> anyhow::Result<()> {
     while getppid() != supervisor {
         // Signal 0 only checks that the process exists.
-        kill(supervisor, None).context("find the process that keeps this node")?;
+        kill(supervisor, None).context("failed to find the supervisor process")?;
         sleep(PARENT_POLL_INTERVAL).await;
     }
-    set_pdeathsig(Signal::SIGKILL).context("ask to end with the process that keeps this node")?;
+    set_pdeathsig(Signal::SIGKILL).context("failed to set the parent-death signal")?;
     std::future::pending().await
 }

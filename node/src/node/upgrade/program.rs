@@ -1,5 +1,5 @@
-//! Finds the path by which a process was started, without resolving symbolic links: an upgrade starts what that path
-//! leads to then. `/proc/PID/exe` cannot serve for this, because it names the file that the links led to at the start.
+//! Finds the path by which a process was started, without resolving symbolic links, so that an upgrade starts whatever
+//! that path points to at the time. `/proc/PID/exe` does not work for this, because its links were resolved at startup.
 
 use std::{
     env,
@@ -31,7 +31,8 @@ impl Invocation {
     }
 }
 
-/// The path by which this process was started. Must be called at the start, while it still leads to the running program.
+/// The path by which this process was started. Must be called at startup, while that path still points to the running
+/// binary.
 pub(super) fn current() -> PathBuf {
     let invocation = Invocation {
         command: env::args_os().next().unwrap_or_default().into(),

@@ -1,8 +1,8 @@
-//! The protocol between the two processes of an upgrade: lines of JSON over a stream that the successor has as its
-//! standard input. Sockets travel beside single bytes (unix(7), `SCM_RIGHTS`).
+//! The protocol between the two processes of an upgrade: JSON lines over a Unix stream socket that is the new process's
+//! standard input. Sockets are passed as `SCM_RIGHTS` ancillary data on one-byte messages (unix(7)).
 //!
-//! The two may be of different versions: an unknown field is ignored, and a missing one has its default.
-#![allow(unsafe_code, reason = "a descriptor that arrives is a number until somebody says that he owns it")]
+//! The two processes may be of different versions: unknown fields are ignored, and missing ones get their default.
+#![allow(unsafe_code, reason = "taking ownership of a received file descriptor needs `from_raw_fd`")]
 
 use std::{
     io::{self, IoSlice, IoSliceMut, Read as _, Write as _},
@@ -17,53 +17,53 @@ use std::{
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// Most descriptors in one message; the kernel takes at most 253.
+/// Maximum number of file descriptors in one message; the kernel allows at most 253.
 const FDS_PER_MESSAGE: usize = 128;
-/// Longest line in bytes. That is far more than needed, because the first line gives only the size of the fleet.
+/// Maximum length of a JSON line, in bytes. That is far more than needed, because the fleet state is sent separately.
 const LINE_BYTES_MAX: usize = 4 << 20;
-/// Largest size of an encoded fleet in bytes. A fleet of 10,000 apps has some tens of megabytes.
+/// Maximum size of an encoded fleet state, in bytes. A fleet of 10,000 apps takes tens of megabytes.
 const FLEET_BYTES_MAX: usize = 1 << 30;
 
-/// First message of the process that serves.
+/// The first message from the old process.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Hello {
     pub(super) version: String,
     /// Id of the node; 0 if it belongs to no cluster.
     pub(super) node: u64,
-    /// Size of the fleet that is served in bytes, which follows in the form of snapshots.
+    /// Size in bytes of the served fleet state, which follows in the snapshot encoding.
     pub(super) fleet_bytes: usize,
     /// Number of traffic threads, which is also the number of sockets of each port.
     pub(super) workers: usize,
-    /// Generations that serve as they should, as `APP/GENERATION`. They have to do as well in the successor.
+    /// The healthy generations, as `APP/GENERATION`. They must also become ready in the new process.
     pub(super) well: Vec<String>,
-    /// Id of the process that outlives the others and passes signals on, see `keep`; 0 if there is none.
+    /// Process id of the supervisor, which outlives the other processes and forwards signals; 0 if there is none.
     pub(super) keeper: i32,
-    /// Whether the disk is full or failing. Then the successor may take over without opening the store.
+    /// Whether the disk is full or failing. If so, the new process may take over without opening the store.
     pub(super) disk_fails: bool,
 }
 
-/// Messages of the successor.
+/// A message from the new process.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum ChildMessage {
-    /// The successor knows the format of the store, and begins to prepare what serves.
+    /// The new process supports the store format, and starts to prepare the served generations.
     Understands { version: String },
-    /// Everything is prepared.
+    /// All generations are prepared.
     Ready,
-    /// The successor has the store, the sockets and the traffic.
+    /// The new process has the store and the sockets, and is serving traffic.
     Serves,
-    /// The successor gives up, and has changed nothing.
+    /// The new process has failed, and has changed nothing.
     Fails { why: String },
 }
 
-/// Last message of the process that serves, sent with all of its sockets after it has closed its store.
+/// The last message from the old process, sent with all its sockets after it has closed its store.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Handoff {
-    /// Id of the node by now, as in [`Hello`].
+    /// The node's current id, as in [`Hello`].
     pub(super) node: u64,
-    /// Size of the fleet in bytes that the node served last. It follows, before the sockets.
+    /// Size in bytes of the fleet state that the node served last. The state follows, before the sockets.
     pub(super) fleet_bytes: usize,
     /// Ports of apps with their number of sockets, in the order of the descriptors.
     pub(super) apps: Vec<(IpAddr, u16, usize)>,
@@ -85,7 +85,7 @@ impl IpcChannel {
         Ok((Self(local), remote.into()))
     }
 
-    /// Sets how long to wait for the other end before a call fails.
+    /// Sets the read and write timeout.
     pub(super) fn set_timeout(&self, timeout: Duration) -> io::Result<()> {
         self.0.set_read_timeout(Some(timeout))?;
         self.0.set_write_timeout(Some(timeout))
@@ -99,7 +99,7 @@ impl IpcChannel {
 
     pub(super) fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {
         let mut line = Vec::new();
-        // The line is read byte by byte, because what follows may come with descriptors.
+        // Read byte by byte, because the following bytes may carry file descriptors.
         let mut byte = [0];
         while line.len() < LINE_BYTES_MAX {
             self.0.read_exact(&mut byte)?;
@@ -108,7 +108,7 @@ impl IpcChannel {
             }
             line.extend(byte);
         }
-        Err(io::Error::new(io::ErrorKind::InvalidData, "a line without end"))
+        Err(io::Error::new(io::ErrorKind::InvalidData, "message is too long"))
     }
 
     pub(super) fn send_bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -117,7 +117,7 @@ impl IpcChannel {
 
     pub(super) fn receive_bytes(&mut self, count: usize) -> io::Result<Vec<u8>> {
         if count > FLEET_BYTES_MAX {
-            return Err(io::Error::other(format!("{count} bytes are no fleet")));
+            return Err(io::Error::other(format!("the fleet state is too large: {count} bytes")));
         }
         let mut bytes = vec![0; count];
         self.0.read_exact(&mut bytes)?;
@@ -144,7 +144,7 @@ impl IpcChannel {
             let before = sockets.len();
             for control in message.cmsgs()? {
                 if let ControlMessageOwned::ScmRights(fds) = control {
-                    // SAFETY: the kernel has just made these descriptors for this process, and nobody else knows them.
+                    // SAFETY: the kernel has just created these descriptors for this process, and nothing else owns them.
                     sockets.extend(fds.into_iter().map(|fd| unsafe { OwnedFd::from_raw_fd(fd) }));
                 }
             }

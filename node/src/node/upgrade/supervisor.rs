@@ -1,8 +1,8 @@
-//! Keeps a process alive after its successor has taken over and its last session has ended, because somebody outside
-//! knows the node by that process: systemd, a shell, a container, `flotilla dev`. It passes signals on, and ends as the
-//! node does.
+//! Keeps the node's first process alive as a supervisor after it has been upgraded and has drained, because systemd, a
+//! shell, a container runtime or `flotilla dev` tracks the node by that process id. The supervisor forwards signals,
+//! and exits when the node does.
 //!
-//! The smallest program for that is this one, started anew in its place.
+//! To free its memory, the process re-executes its own binary as `flotilla node keep`.
 
 use std::{
     collections::BTreeMap,
@@ -28,25 +28,25 @@ use tokio::{
     time::timeout,
 };
 
-/// How often to look for children that have ended: when two end at once, one of the signals may be lost.
+/// How often to poll for exited children. When two exit at once, their SIGCHLD signals may be merged.
 pub(super) const REAP_INTERVAL: Duration = Duration::from_secs(1);
-/// How long to wait for a signal that a thread took just as it ended.
+/// How long to wait for a signal that a runtime thread received just before it exited.
 const LAST_SIGNAL_TIMEOUT: Duration = Duration::from_millis(20);
 const FORWARDED_SIGNALS: [Signal; 3] = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP];
 
-/// Makes successors of successors children of this process when the one between them ends.
+/// Makes this process a child subreaper, so that it adopts the process of a later upgrade when that one's parent exits.
 pub(in super::super) fn become_subreaper() -> io::Result<()> {
     Ok(set_child_subreaper(true)?)
 }
 
-/// The signals that ask a process to stop.
+/// The streams of SIGTERM and SIGINT.
 pub(in super::super) struct StopSignals {
     pub(in super::super) terminate: Signals,
     pub(in super::super) interrupt: Signals,
 }
 
 impl StopSignals {
-    /// Waits for the next signal. Cancel-safe: a signal that is not taken now is there next time.
+    /// Waits for the next signal. Cancel-safe: no signal is lost.
     pub(super) async fn recv(&mut self) -> Signal {
         tokio::select! {
             _ = self.terminate.recv() => Signal::SIGTERM,
@@ -55,11 +55,11 @@ impl StopSignals {
     }
 }
 
-/// Passes stop signals on to the children of this process.
+/// Forwards stop signals to the children of this process.
 ///
-/// A child that is just exiting after its own upgrade does not pass a signal on, and its successor becomes a child of this
-/// process a moment later; that one gets the signals then. A process that has passed a signal on waits for its children, so
-/// none gets a signal twice, which would cut its sessions.
+/// A child that is just exiting after its own upgrade does not forward a signal. Its new process becomes a child of
+/// this process a moment later, and gets the signals then. A process that has forwarded a signal waits for its
+/// children, so none gets a signal twice, which would abort its sessions.
 #[derive(Default)]
 pub(super) struct SignalRelay {
     received: Vec<Signal>,
@@ -93,15 +93,15 @@ impl SignalRelay {
     }
 }
 
-/// Turns this process into the one that keeps the node. Returns only if that fails, or if the node stops at that moment.
+/// Re-executes this process as the supervisor. Returns only if that fails, or if the node is stopped at that moment.
 pub(in super::super) fn exec_supervisor(
     control: Runtime,
     mut stop_signals: StopSignals,
 ) -> anyhow::Result<()> {
-    // With the other threads gone, signals that arrive now wait until the keeper can pass them on.
-    forwarded_set().thread_block().context("hold signals back")?;
+    // Once the other threads have exited, new signals stay pending until the supervisor can forward them.
+    forwarded_set().thread_block().context("failed to block signals")?;
     drop(control);
-    // The threads may have taken a signal just before they ended.
+    // A runtime thread may have received a signal just before it exited.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     if let Ok(signal) = runtime.block_on(async { timeout(LAST_SIGNAL_TIMEOUT, stop_signals.recv()).await }) {
         let mut relay = SignalRelay::default();
@@ -109,14 +109,14 @@ pub(in super::super) fn exec_supervisor(
         return runtime.block_on(wait_for_children(stop_signals, relay));
     }
     let error = Command::new("/proc/self/exe").arg0("flotilla").args(["node", "keep"]).exec();
-    Err(error).context("start anew as the keeper of the node")
+    Err(error).context("failed to re-execute as the node's supervisor")
 }
 
 fn forwarded_set() -> SigSet {
     FORWARDED_SIGNALS.into_iter().collect()
 }
 
-/// Stays until no child is left, and ends as the last one did.
+/// Runs the supervisor of an upgraded node: forwards signals until no child is left. Fails if the last child failed.
 pub fn supervise() -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
@@ -128,7 +128,7 @@ pub fn supervise() -> anyhow::Result<()> {
     })
 }
 
-/// Passes signals on until no child is left. Fails if the last one did.
+/// Forwards signals until no child is left. Fails if the last child failed.
 pub(super) async fn wait_for_children(
     mut stop_signals: StopSignals,
     mut relay: SignalRelay,
@@ -138,7 +138,7 @@ pub(super) async fn wait_for_children(
     let mut last = None;
     while !reap_children(&mut last)? {
         relay.flush()?;
-        // Cancel-safe: signals are kept.
+        // Cancel-safe: no signal is lost.
         tokio::select! {
             signal = stop_signals.recv() => relay.receive(signal),
             _ = hangup.recv() => forward(Signal::SIGHUP)?,
@@ -147,12 +147,12 @@ pub(super) async fn wait_for_children(
         }
     }
     match last {
-        Some(status) if !status.success() => bail!("the node ended: {status}"),
+        Some(status) if !status.success() => bail!("the node exited: {status}"),
         Some(_) | None => Ok(()),
     }
 }
 
-/// Whether no child is left. `last` is set to how the latest one ended.
+/// Reaps exited children, and returns whether none is left. `last` is set to the most recent exit status.
 fn reap_children(last: &mut Option<ExitStatus>) -> anyhow::Result<bool> {
     loop {
         match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
@@ -161,7 +161,7 @@ fn reap_children(last: &mut Option<ExitStatus>) -> anyhow::Result<bool> {
             Ok(WaitStatus::StillAlive) => return Ok(false),
             Ok(_) | Err(Errno::EINTR) => {}
             Err(Errno::ECHILD) => return Ok(true),
-            Err(err) => return Err(err).context("wait for the node"),
+            Err(err) => return Err(err).context("failed to wait for the node process"),
         }
     }
 }
@@ -169,7 +169,7 @@ fn reap_children(last: &mut Option<ExitStatus>) -> anyhow::Result<bool> {
 /// Sends a signal to all children of this process.
 fn forward(signal: Signal) -> io::Result<()> {
     for child in children()? {
-        // The child may have ended meanwhile.
+        // The child may have exited meanwhile.
         let _ignored = kill(child, signal);
     }
     Ok(())
@@ -181,7 +181,7 @@ fn children() -> io::Result<Vec<Pid>> {
     for entry in fs::read_dir("/proc")? {
         let entry = entry?;
         let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
-        // A process may be gone by now.
+        // The process may have exited by now.
         let status = fs::read_to_string(entry.path().join("status")).unwrap_or_default();
         if status.contains(&me) {
             children.push(Pid::from_raw(pid));

@@ -17,8 +17,8 @@ fn connections(count: u64) -> Demand {
     Demand { connections: count, ..Demand::default() }
 }
 
-/// Checks one decision. `now` and `peak` are connections, `since` is seconds since the last change; `expected` is the
-/// new number of replicas, `None` if it stays.
+/// Checks one decision. `now` and `peak` are connection counts, `since` is the seconds since the last change, and
+/// `expected` is the new replica count (`None` if unchanged).
 #[track_caller]
 fn check(current: u32, now: u64, peak: Option<u64>, since: Option<u64>, expected: Option<u32>) {
     let summary = DemandSummary { now: connections(now), peak: peak.map(connections) };
@@ -32,14 +32,14 @@ fn check(current: u32, now: u64, peak: Option<u64>, since: Option<u64>, expected
 
 #[test]
 fn scales_up_beyond_the_tolerance_and_down_only_with_headroom() {
-    // The load is enough, a little too much, too much, far too much, and more than there may be replicas for.
+    // Load at the target, within the tolerance, above it, far above it, and beyond the maximum replica count.
     check(2, 200, None, None, None);
     check(2, 219, None, None, None);
     check(2, 221, None, None, Some(3));
     check(2, 750, None, None, Some(8));
     check(2, 9_000, None, None, Some(8));
     check(8, 9_000, None, None, None);
-    // The load is less with the memory of more, less for long, hardly less, and nothing at all.
+    // Low load with a high, medium and low peak; then no load, with and without a full history.
     check(4, 100, Some(390), None, None);
     check(4, 100, Some(230), None, Some(3));
     check(4, 100, Some(150), None, Some(2));
@@ -52,7 +52,7 @@ fn respects_the_cooldown_and_the_bounds() {
     check(2, 750, None, Some(59), None);
     check(2, 750, None, Some(60), Some(8));
     check(4, 0, Some(0), Some(59), None);
-    // Bounds that were changed apply at once.
+    // Changed bounds apply immediately.
     check(1, 0, None, Some(0), Some(2));
     check(9, 900, None, Some(0), Some(8));
 }
@@ -63,12 +63,12 @@ fn most_demanding_target_decides_and_is_named_in_the_reason() {
         Autoscale { target_requests_per_second: Some(1_000), target_cpu_percent: Some(50), ..rules(1, 20) };
     let decided = |demand| decide(&rules, 2, DemandSummary { now: demand, peak: None }, None).unwrap();
     let busy = Demand { connections: 300, requests_per_second: 5_000, cpu_percent: 120 };
-    let reason = "5000 requests per second, of which 1000 are for one replica";
+    let reason = "5000 requests per second, with a target of 1000 per replica";
     assert_eq!(decided(busy), Decision { replicas: 5, reason: reason.to_owned() });
     assert_eq!(decided(Demand { cpu_percent: 400, ..busy }).replicas, 8);
 }
 
-/// The generator xorshift64*, whose seed makes a run repeatable.
+/// A seeded xorshift64* generator, for reproducible runs.
 struct Random(u64);
 
 impl Random {
@@ -80,7 +80,7 @@ impl Random {
     }
 }
 
-/// Runs a load second by second. Returns the seconds at which the number of replicas changed, and the new number.
+/// Simulates a load second by second. Returns the time and the new replica count of each change.
 fn run(
     rules: &Autoscale,
     load: impl Fn(u64, &mut Random) -> u64,
@@ -118,12 +118,12 @@ fn run(
 fn noise_causes_no_flapping_and_a_daily_peak_scales_up_then_down() {
     for seed in 0..200 {
         let rules = rules(1, 20);
-        // One hour of a load that varies by a tenth either way: it settles, and stays.
+        // One hour of load with 10% noise in both directions: the replica count settles and then stays constant.
         let noisy = run(&rules, |_, random| 450 + random.below(91), 3_600, seed);
         assert!(noisy.len() <= 2, "seed {seed}: {noisy:?}");
         assert!(noisy.iter().all(|(second, _)| *second < 200), "seed {seed}: {noisy:?}");
-        // Up to ten times the load and back again, with the same noise: never down before it is up, never up
-        // again on the way down.
+        // The load ramps up and back down, with noise: the replica count only rises before its peak and only falls
+        // after it.
         let hill = |second: u64, random: &mut Random| {
             let height = if second < 1_800 { second } else { 3_600_u64.saturating_sub(second) };
             (height / 2 + 50) * (95 + random.below(11)) / 100
@@ -144,6 +144,6 @@ fn short_spike_scales_up_and_delays_scaling_down() {
     let changes = run(&rules(1, 8), load, 400, 1);
     assert_eq!(changes[0], (100, 5));
     assert_eq!(changes.len(), 2, "{changes:?}");
-    // The gust ended at 109; it counts for a whole cooldown after that.
+    // The spike ended at second 109, and counts as the peak for a whole cooldown after that.
     assert_eq!(changes[1], (170, 1));
 }

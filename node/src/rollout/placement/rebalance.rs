@@ -1,8 +1,8 @@
-//! Finds moves that make the fleet more even, so that a new node or zone gets its part of the apps. PURE.
+//! Finds moves that balance the fleet, so that a new node or zone gets its share of the apps. PURE.
 //!
-//! A move only adds a node to an app. [`super::place_among`] then decides which node the app can best do without, and the
-//! app leaves it only after the new one serves. Each move makes the fleet strictly more even, so the moves come to an
-//! end, and a node gets its share and no more.
+//! A move only adds a node to an app. [`super::place_among`] then picks the node to remove, and the app is removed from
+//! it only after the new node is serving. Each move strictly improves the balance, so rebalancing terminates and no
+//! node gets more than its share.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,11 +15,11 @@ use imbl::OrdMap;
 
 use super::{LivenessSets, NodeRanker, PortLoads, is_eligible};
 
-/// Most moves under way at the same time. More would drain half a fleet at once.
+/// Maximum number of concurrent moves, so that a large part of the fleet does not drain at once.
 const MOVES_MAX: usize = 16;
 
-/// The moves to make now; none while an earlier move is under way. The greatest gain comes first, so that no app
-/// moves that another one could have spared the move.
+/// Returns the moves to make now; none while an earlier move is in progress. Moves with the greatest gain are chosen
+/// first, which avoids unnecessary moves.
 pub(crate) fn rebalance(fleet: &Fleet, nodes: LivenessSets<'_>) -> Vec<Transition> {
     let mut loads = PortLoads::of(fleet);
     let mut movable = Vec::new();
@@ -39,7 +39,7 @@ pub(crate) fn rebalance(fleet: &Fleet, nodes: LivenessSets<'_>) -> Vec<Transitio
             let candidate = best_move(fleet, app, current, nodes, &loads)?;
             fleet.choose_ports(candidate.to, &app.spec).is_ok().then_some((candidate, position))
         });
-        // The first app wins among equal gains, so that the same fleet always moves the same apps.
+        // Ties go to the first app, so that the result is deterministic.
         let best = gains.max_by_key(|(candidate, position)| (candidate.gain, std::cmp::Reverse(*position)));
         let Some((Move { from, to, .. }, position)) = best else { break };
         let (name, app, generation, _) = movable.swap_remove(position);
@@ -54,11 +54,11 @@ pub(crate) fn rebalance(fleet: &Fleet, nodes: LivenessSets<'_>) -> Vec<Transitio
 struct Move {
     from: NodeId,
     to: NodeId,
-    /// Whether the app gets into more zones, then how much closer the loads come.
+    /// Compared in order: whether the zone spread improves, then the load difference between the two nodes.
     gain: (bool, u64),
 }
 
-/// The serving generation of an app and its number of nodes; `None` if the app is not free to move.
+/// Returns the serving generation of an app and its replica count; `None` if the app cannot be moved now.
 fn movable_generation(fleet: &Fleet, name: &AppName, app: &Arc<App>) -> Option<(GenerationId, usize)> {
     let Replicas::Count(count) = fleet.replicas(&app.spec) else { return None };
     let rollout = fleet.rollouts.get(&(name.clone(), app.wanted))?;
@@ -79,7 +79,7 @@ fn serving_nodes(fleet: &Fleet, name: &AppName, generation: GenerationId) -> BTr
         .collect()
 }
 
-/// The best move of an app, if one makes the fleet more even.
+/// Returns the best move for an app, if any move improves the balance.
 fn best_move(
     fleet: &Fleet,
     app: &App,
@@ -107,7 +107,7 @@ fn best_move(
     let to = candidates.min_by_key(|node| ranker.cost(current, *node))?;
     let mut expanded = current.clone();
     expanded.insert(to);
-    // The loads are weighed as they will be when both nodes have the app.
+    // Compare the loads as they will be while both nodes run the app.
     let mut loads = loads.clone();
     loads.add(to, &app.spec);
     let ranker = NodeRanker { loads: &loads, ..ranker };

@@ -7,8 +7,8 @@ use proptest::{collection::vec, prelude::*};
 use super::*;
 use crate::rollout::plan::testing::member;
 
-/// Makes a fleet from lines `id zone`, each with any of `region=`, `label=`, `cordoned`, `draining`, `left` and
-/// `load=` behind it.
+/// Builds a fleet from lines of the form `id zone`, each optionally followed by `region=`, `label=`, `cordoned`,
+/// `draining`, `left` or `load=`.
 fn fleet(nodes: &[&str]) -> Fleet {
     let mut fleet = Fleet::default();
     for line in nodes {
@@ -31,7 +31,7 @@ fn fleet(nodes: &[&str]) -> Fleet {
     fleet
 }
 
-/// Gives a node this number of other apps.
+/// Assigns the given number of unrelated apps to a node.
 fn add_load(fleet: &mut Fleet, node: NodeId, apps: u64) {
     let assignment = Arc::new(Assignment {
         desired: Desired::Serve,
@@ -63,7 +63,7 @@ fn check(nodes: &[&str], placement: &str, current: &[u64], down: &[u64], expecte
     let placed = place(&fleet, &spec, &ids(current), &live);
     assert_eq!(placed.iter().map(|node| node.0).collect::<Vec<_>>(), expected);
     let again = place(&fleet, &spec, &placed.iter().copied().collect(), &live);
-    assert_eq!(again, placed, "applying a placement changes it");
+    assert_eq!(again, placed, "placement is not idempotent");
 }
 
 const SIX: [&str; 6] = ["1 a", "2 a", "3 b", "4 b", "5 c", "6 c"];
@@ -97,11 +97,11 @@ fn least_loaded_node_of_a_zone_is_chosen() {
 
 #[test]
 fn existing_replicas_stay_on_eligible_nodes() {
-    // Sharing a zone, being down, and being crowded are no reasons to move.
+    // Replicas do not move because they share a zone, or because their node is down or heavily loaded.
     check(&SIX, r#"{"replicas":2}"#, &[1, 2], &[1, 2], &[1, 2]);
     // One more replica goes to a zone that has none yet.
     check(&SIX, r#"{"replicas":3}"#, &[1, 2], &[], &[1, 2, 3]);
-    // A draining node loses the app; another node of the same zone is the evenest choice.
+    // A draining node loses the app; another node in the same zone keeps the spread even.
     let draining = ["1 a draining", "2 a", "3 b", "4 b"];
     check(&draining, r#"{"replicas":2}"#, &[1, 3], &[], &[2, 3]);
 }
@@ -137,7 +137,7 @@ proptest! {
         let first: BTreeSet<_> = place(&fleet, &wants(count), &BTreeSet::new(), &live).into_iter().collect();
         prop_assert_eq!(first.len(), zones.len().min(count as usize));
 
-        // No zone has two more than another that still has room.
+        // No zone has two more replicas than another zone that still has a free node.
         let in_zone = |of: &BTreeSet<NodeId>, zone: u8| {
             of.iter().filter(|node| zones[usize::try_from(node.0).unwrap() - 1].0 == zone).count()
         };
@@ -151,9 +151,9 @@ proptest! {
         let again: BTreeSet<_> = place(&fleet, &wants(count), &first, &live).into_iter().collect();
         prop_assert_eq!(&again, &first);
         let grown: BTreeSet<_> = place(&fleet, &wants(count + more), &first, &live).into_iter().collect();
-        prop_assert!(grown.is_superset(&first), "more replicas moved one");
+        prop_assert!(grown.is_superset(&first), "scaling up moved an existing replica");
 
-        // A node that leaves moves nothing but what it had.
+        // Removing a node moves only the replica on that node.
         let leaving = NodeId(gone.index(zones.len()) as u64 + 1);
         fleet.members.remove(&leaving);
         let after: BTreeSet<_> = place(&fleet, &wants(count), &first, &live).into_iter().collect();
@@ -162,7 +162,7 @@ proptest! {
     }
 }
 
-/// A fleet whose apps have one port each and serve where they were placed, one after the other.
+/// A fleet of single-port apps that were placed one after another and are all serving.
 struct TestFleet {
     fleet: Fleet,
     live: BTreeSet<NodeId>,
@@ -192,7 +192,9 @@ impl TestFleet {
             self.fleet.apply(index, &Command { request: None, time: Timestamp(index), change }).unwrap()
         };
         let apps = vec![ApplyApp { spec: spec.clone(), if_version: None, placed: placed.clone() }];
-        let Reply::Apps { apps } = apply(Change::ApplyApps { apps }) else { panic!("apps are answered") };
+        let Reply::Apps { apps } = apply(Change::ApplyApps { apps }) else {
+            panic!("expected an `Apps` reply")
+        };
         let (app, generation) = (spec.name, apps[0].generation);
         let steps = placed.iter().map(|node| (*node, Step::Done)).collect();
         for transition in [
@@ -211,7 +213,7 @@ impl TestFleet {
         nodes_of(&self.fleet, app)
     }
 
-    /// Moves apps until none moves any more, and returns the number of moves.
+    /// Rebalances until there are no more moves, and returns the number of moves.
     fn rebalance(&mut self) -> usize {
         let lost = BTreeSet::new();
         let mut moves = 0;
@@ -224,7 +226,7 @@ impl TestFleet {
             let mut moved = Vec::new();
             for transition in transitions {
                 let flotilla_raft_store::Transition::Place { app, generation, node } = &transition else {
-                    panic!("a move is a placement")
+                    panic!("expected a `Place` transition")
                 };
                 moved.push((app.clone(), *generation, *node));
                 let change = flotilla_raft_store::Change::Coordinate { term: 0, transition };
@@ -237,13 +239,13 @@ impl TestFleet {
                 [],
                 "moves overlap"
             );
-            // Each app leaves the node that it can best do without; the new one stays.
+            // Each app is removed from its worst node, which must not be the new one.
             for (app, generation, to) in moved {
                 let current = self.nodes_of(&app);
                 let spec = self.fleet.apps[&app].spec.clone();
                 let wanted: BTreeSet<_> =
                     place(&self.fleet, &spec, &current, &self.live).into_iter().collect();
-                assert!(wanted.contains(&to), "{app} leaves the node it was moved to");
+                assert!(wanted.contains(&to), "{app} was removed from the node it was moved to");
                 for node in current.difference(&wanted) {
                     let assignments = self.fleet.assignments.get_mut(node).unwrap();
                     let removed = assignments.remove(&(app.clone(), generation)).unwrap();
@@ -251,7 +253,7 @@ impl TestFleet {
                 }
             }
         }
-        panic!("it never comes to rest");
+        panic!("rebalancing did not converge");
     }
 }
 
@@ -293,7 +295,7 @@ fn lost_node_is_replaced_and_the_surplus_is_removed_when_it_returns() {
         placed.into_iter().map(|node| node.0).collect()
     };
     assert_eq!(place_with(&[1, 2], &[1]), [2, 4]);
-    // The lost node is back and the stand-in has more to do, so the app is where it was.
+    // The lost node is back and its replacement has a higher load, so the original placement is restored.
     assert_eq!(place_with(&[1, 2, 4], &[]), [1, 2]);
 }
 
@@ -316,26 +318,26 @@ proptest! {
         };
         let (is_even, total, _) = even(&cluster, nodes);
         prop_assert!(is_even, "placed unevenly");
-        prop_assert_eq!(cluster.rebalance(), 0, "it was even already");
+        prop_assert_eq!(cluster.rebalance(), 0, "a balanced fleet was rebalanced");
 
         let new = nodes + 1;
         cluster.fleet.members.extend(fleet(&[format!("{new} a").as_str()]).members);
         cluster.live.insert(NodeId(new));
-        // Apps that wanted more nodes than there were now get the new one, which is no move.
+        // Apps with more replicas than nodes get the new node through placement, not through a move.
         if u64::from(replicas) > nodes {
             return Ok(());
         }
         let share = total.div_ceil(usize::try_from(new).unwrap());
         let moves = cluster.rebalance();
-        prop_assert!(moves <= share, "{moves} moves, and a share is {share}");
-        prop_assert!(even(&cluster, new).0, "not even after {moves} moves");
+        prop_assert!(moves <= share, "{moves} moves exceed the new node's share of {share}");
+        prop_assert!(even(&cluster, new).0, "still unbalanced after {moves} moves");
     }
 }
 
 /// `cargo test -p flotilla-node --lib fifty_thousand -- --ignored --nocapture`
 #[test]
-#[ignore = "measures"]
-#[expect(clippy::print_stderr, reason = "what was measured is said")]
+#[ignore = "benchmark"]
+#[expect(clippy::print_stderr, reason = "prints the measurements")]
 fn fifty_thousand_port_assignments_of_a_node_are_planned() {
     let specs: Vec<AppSpec> = (0..10_000)
         .map(|number| {
@@ -366,5 +368,5 @@ fn fifty_thousand_port_assignments_of_a_node_are_planned() {
     fleet.apply(1, &command).unwrap();
     let applied = start.elapsed() - placed;
     assert_eq!(fleet.ports.len(), 50_000);
-    eprintln!("placed in {placed:?}; ports chosen, and all written to the fleet, in {applied:?}");
+    eprintln!("placed in {placed:?}; allocated ports and applied to the fleet in {applied:?}");
 }

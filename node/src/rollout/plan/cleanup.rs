@@ -1,4 +1,4 @@
-//! Does what comes after rollouts: removes old generations, and follows nodes that come or go.
+//! Cleans up after rollouts: removes old generations, and updates placements when nodes join or leave.
 
 use std::collections::BTreeSet;
 
@@ -11,11 +11,11 @@ use crate::rollout::{
     placement::{self, LivenessSets},
 };
 
-/// Takes generations off their nodes: drain, remove, forget, each step when the node has reported the one before as
-/// done.
+/// Removes generations from their nodes in three steps: drain, remove, forget. Each step starts once the node reports
+/// that the previous one is done.
 pub(super) fn retire(view: &AppView<'_>, joins: &[Join], plan: &mut Plan) {
     for entry in view.assigned {
-        // Two commands about the same assignment are not proposed at once: their order would not be certain.
+        // Never propose two commands for the same assignment at once: their order is undefined.
         if joins.iter().any(|join| join.assigns(entry.node, entry.generation)) {
             continue;
         }
@@ -37,7 +37,7 @@ fn drain(view: &AppView<'_>, entry: &DesiredState<'_>, plan: &mut Plan) {
         None => None,
         Some(report) => match report.readiness {
             Readiness::Removed | Readiness::Rejected => None,
-            // The node waits for the generation's successor, and cuts nobody off for that.
+            // The node keeps serving this generation until its successor is ready, so that no client is dropped.
             Readiness::Serving => Some(WaitReason::StillServing),
             Readiness::Preparing | Readiness::Ready => {
                 Some(WaitReason::Draining { in_use: report.in_use, left })
@@ -77,8 +77,8 @@ fn remove(view: &AppView<'_>, entry: &DesiredState<'_>, plan: &mut Plan) {
     }
 }
 
-/// Gives the app to nodes that should have it and takes it from those that should not. During a rollout only nodes
-/// that leave are handled here, and `join` adds nodes.
+/// Assigns the app to nodes that should run it and withdraws it from those that should not. During a rollout only
+/// leaving nodes are handled here, and `join` adds nodes.
 pub(super) fn reconcile_placement(view: &AppView<'_>, finished: bool, plan: &mut Plan) {
     // A new leader does not know yet which nodes are alive.
     if !view.observed.grace_period_elapsed() {
@@ -100,7 +100,7 @@ pub(super) fn reconcile_placement(view: &AppView<'_>, finished: bool, plan: &mut
     for entry in view.assigned.iter().filter(|entry| is_desired(entry) && !view.is_excluded(entry.node)) {
         let surplus = serving == Some(entry.generation) && !wanted.contains(&entry.node);
         let leaving = view.is_leaving(entry.node);
-        // A node too many can wait until all others serve.
+        // A surplus replica stays until all desired nodes are serving.
         if leaving || (surplus && wanted.iter().all(|node| view.is_serving_healthy(*node))) {
             withdraw(view, entry, &wanted, plan);
         } else if surplus {
@@ -116,8 +116,8 @@ pub(super) fn reconcile_placement(view: &AppView<'_>, finished: bool, plan: &mut
     }
 }
 
-/// Whether the app is on the right number of allowed nodes. This is asked for every app every time, so it collects
-/// nothing and ranks no nodes.
+/// Whether the app runs on the right number of eligible nodes. This runs for every app in every round, so it neither
+/// allocates nor ranks nodes.
 fn is_settled(view: &AppView<'_>, serving: GenerationId) -> bool {
     let Ok(record) = view.fleet.generation(view.name, serving) else { return true };
     let replicas = || {
@@ -154,7 +154,7 @@ fn desired_nodes(view: &AppView<'_>, generation: GenerationId) -> BTreeSet<NodeI
     wanted.into_iter().collect()
 }
 
-/// Asks for other ports where a process outside the fleet turned out to hold one that the cluster chose.
+/// Requests new ports where a port that the cluster allocated is in use by another process.
 pub(super) fn reallocate_ports(view: &AppView<'_>, plan: &mut Plan) {
     for entry in view.assigned.iter().filter(|entry| is_desired(entry)) {
         if let Some(taken) = replaceable_ports(view, entry) {
@@ -164,8 +164,8 @@ pub(super) fn reallocate_ports(view: &AppView<'_>, plan: &mut Plan) {
     }
 }
 
-/// The ports that keep a generation from being prepared because processes outside the fleet hold them; `None` if
-/// there are none, or no others to be had.
+/// Returns the ports that block a generation because another process has bound them; `None` if there are none, or no
+/// replacements are available.
 pub(super) fn replaceable_ports(view: &AppView<'_>, entry: &DesiredState<'_>) -> Option<Vec<u16>> {
     let report = view.report(entry.node, entry.generation)?;
     let is_rejected = report.readiness == Readiness::Rejected && !report.taken_ports.is_empty();
@@ -176,7 +176,8 @@ pub(super) fn replaceable_ports(view: &AppView<'_>, entry: &DesiredState<'_>) ->
     other.is_ok().then(|| report.taken_ports.clone())
 }
 
-/// Takes a generation from a node, but not before another node serves the app, unless there is none that could.
+/// Withdraws a generation from a node. A serving generation stays until another node serves the app, unless no other
+/// node is eligible.
 fn withdraw(view: &AppView<'_>, entry: &DesiredState<'_>, wanted: &BTreeSet<NodeId>, plan: &mut Plan) {
     match entry.assignment.desired {
         Desired::Prepare => plan.commands.push(assign(view, entry, Desired::Remove)),
@@ -196,7 +197,7 @@ fn place_missing(view: &AppView<'_>, serving: GenerationId, wanted: &BTreeSet<No
         let existing = view.assigned.iter().find(|entry| entry.node == node && entry.generation == serving);
         match existing.map(|entry| entry.assignment.desired) {
             Some(Desired::Prepare | Desired::Serve) => continue,
-            // Two commands about the same assignment are not proposed at once: their order would not be certain.
+            // Never propose two commands for the same assignment at once: their order is undefined.
             Some(Desired::Drain | Desired::Remove) if is_removal_planned(view, plan, node, serving) => {
                 continue;
             }
@@ -214,7 +215,7 @@ fn place_missing(view: &AppView<'_>, serving: GenerationId, wanted: &BTreeSet<No
     }
 }
 
-/// Whether the plan already takes the next step in removing a generation from a node.
+/// Whether the plan already contains the next step of removing a generation from a node.
 fn is_removal_planned(
     view: &AppView<'_>,
     plan: &Plan,

@@ -1,8 +1,8 @@
-//! Moves the drains of nodes from phase to phase, and says what they wait for.
+//! Advances node drains from phase to phase, and reports what they are waiting for.
 //!
-//! The first half of the time is for the balancers and for the other nodes, the second half for the sessions. A
-//! balancer that is told is believed only when it was seen to send nothing; where no balancer is told, a quiet node
-//! is the sign. Until the drain is over the node serves whatever comes.
+//! The first half of the drain timeout is for the balancers and the other nodes to take over the traffic, the second
+//! half for sessions to finish. A configured balancer counts as drained only once it is observed to send no traffic to
+//! the node; without a balancer, the node must become idle. The node keeps serving until the drain has finished.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -15,7 +15,7 @@ use crate::rollout::{
     placement,
 };
 
-/// Most reasons that are named; the others are counted.
+/// Maximum number of reasons that are listed; the rest are only counted.
 const REASONS_SHOWN_MAX: usize = 3;
 
 enum DrainAction {
@@ -52,7 +52,7 @@ impl DrainingNode<'_> {
         if self.now >= self.drain.deadline {
             let left = match self.observed.live(self.node) {
                 Some(node_report) => describe_connections(node_report.connections),
-                None => "it does not report".to_owned(),
+                None => "the node is not reporting".to_owned(),
             };
             return DrainAction::Advance(DrainPhase::Cut, left);
         }
@@ -75,7 +75,7 @@ impl DrainingNode<'_> {
                     blockers.push(format!("a balancer still sends it sessions of `{app}`"))
                 }
                 BalancerDrainStatus::Unknown => {
-                    blockers.push(format!("a balancer does not say where it sends `{app}`"))
+                    blockers.push(format!("a balancer's routing of `{app}` is unknown"))
                 }
             }
             if !others.any_serves(app) && others.any_eligible(app) {
@@ -84,10 +84,11 @@ impl DrainingNode<'_> {
         }
         if blockers.is_empty() {
             let mut reason =
-                if confirmed { "the balancers have confirmed" } else { "no balancer is told" }.to_owned();
+                if confirmed { "the balancers have confirmed" } else { "no balancer is configured" }
+                    .to_owned();
             let stranded = stranded_apps(self.fleet, self.observed, self.node);
             if !stranded.is_empty() {
-                let stranded = stranded.iter().map(|app| format!("no other node may take `{app}`"));
+                let stranded = stranded.iter().map(|app| format!("no other node is eligible for `{app}`"));
                 reason = format!("{reason}, and {}", truncate_reasons(stranded.collect()).join(", and "));
             }
             return DrainAction::Advance(DrainPhase::Quiet, reason);
@@ -97,24 +98,24 @@ impl DrainingNode<'_> {
 
     fn await_idle(&self) -> DrainAction {
         let Some(node_report) = self.observed.live(self.node) else {
-            return DrainAction::Wait(vec!["it does not report".to_owned()]);
+            return DrainAction::Wait(vec!["the node is not reporting".to_owned()]);
         };
         let quiet = (node_report.load.quiet_for + node_report.age).min(self.now.since(self.drain.since));
         let wanted = self.drain.quiet;
         if quiet >= wanted {
-            let reason = format!("no session has begun for {}", humantime::format_duration(wanted));
+            let reason = format!("no new sessions for {}", humantime::format_duration(wanted));
             return DrainAction::Advance(DrainPhase::Draining, reason);
         }
         let (quiet, wanted) = (quiet.as_secs(), ceil_seconds(wanted));
         self.wait_until_halfway(
             DrainPhase::Draining,
-            vec![format!("no session has begun for {quiet} s, {wanted} s are waited for")],
+            vec![format!("no new sessions for {quiet} s of the required {wanted} s")],
         )
     }
 
     fn await_empty(&self) -> DrainAction {
         let Some(node_report) = self.observed.live(self.node) else {
-            return DrainAction::Wait(vec!["it does not report".to_owned()]);
+            return DrainAction::Wait(vec!["the node is not reporting".to_owned()]);
         };
         let since = self.now.since(self.drain.since);
         if node_report.connections == 0 && node_report.age < since {
@@ -122,7 +123,7 @@ impl DrainingNode<'_> {
         }
         let left = ceil_seconds(Duration::from_millis(self.drain.deadline.0.saturating_sub(self.now.0)));
         DrainAction::Wait(vec![format!(
-            "{}, which are cut in {left} s",
+            "{}; force-closing in {left} s",
             describe_connections(node_report.connections)
         )])
     }
@@ -133,11 +134,14 @@ impl DrainingNode<'_> {
         if self.now.since(self.drain.started) < total / 2 {
             return DrainAction::Wait(blockers);
         }
-        DrainAction::Advance(next, format!("half of the time has passed, and {}", blockers.join(", and ")))
+        DrainAction::Advance(
+            next,
+            format!("half of the drain timeout has passed, and {}", blockers.join(", and ")),
+        )
     }
 }
 
-/// Apps that only this node serves and that no other node may take: they end with it.
+/// Returns the apps that only this node serves and that no other node is eligible for. They go down when the node leaves.
 pub(crate) fn stranded_apps(fleet: &Fleet, observed: &ObservedState, node: NodeId) -> Vec<AppName> {
     let others = OtherNodes { fleet, observed, node };
     let exists = |app: &&AppName| fleet.apps.get(*app).is_some_and(|record| !record.deleted);
@@ -151,7 +155,7 @@ fn served_apps(fleet: &Fleet, node: NodeId) -> BTreeSet<&AppName> {
     serving.map(|((app, _), _)| app).collect()
 }
 
-/// The other nodes of a fleet that one node leaves.
+/// All nodes of the fleet except the draining `node`.
 struct OtherNodes<'a> {
     fleet: &'a Fleet,
     observed: &'a ObservedState,
@@ -194,7 +198,7 @@ fn truncate_reasons(mut reasons: Vec<String>) -> Vec<String> {
     let more = reasons.len().saturating_sub(REASONS_SHOWN_MAX);
     reasons.truncate(REASONS_SHOWN_MAX);
     if more > 0 {
-        reasons.push(format!("{more} more reasons like these"));
+        reasons.push(format!("{more} more similar reasons"));
     }
     reasons
 }

@@ -1,21 +1,22 @@
-//! Judges whether the new generation does as well as the old one. PURE: numbers in, a verdict out.
+//! The rollout gate: checks whether the new generation performs as well as the old one. PURE: takes counters and
+//! returns a verdict.
 //!
-//! Both generations are looked at in the same window, so that what both do badly, because a target behind both is
-//! ill, is held against neither. A generation is bad if, of its `n` requests in the window (`min_requests` if that is
-//! more), more than `error_percent` percent beyond the old one's share fail in one way. Taking the larger number lets
-//! a bad generation be seen before `min_requests` have been harmed, and never calls one bad that could still turn out
-//! well by then.
+//! Both generations are measured in the same window, so failures that they share, such as those of an unhealthy target,
+//! count against neither. The new generation fails if its rate of any one kind of failure exceeds the old generation's
+//! by more than `error_percent` percentage points. The rate is computed over its requests in the window, or over
+//! `min_requests` if that is larger. This detects a bad generation before `min_requests` requests have been affected,
+//! and never fails one that could still pass by then.
 //!
-//! Traffic that does not arrive fails nowhere, so it is compared with what the app had on the node before the
-//! generation took its share:
+//! Traffic that never arrives produces no errors, so traffic is also compared with the app's baseline on the node from
+//! before the shift:
 //!
-//! - Connections that are refused before they ask for anything count as failed if there are more of them than usual
-//!   and the requests of the node fall short of what came before by at least half as many. Scanners and the checks of
-//!   balancers are refused too, but then no requests are missing.
-//! - Silence is judged last. The requests have stopped if none or nearly none came in a whole bake of at least
-//!   `SILENCE_MIN`, although the lowest rate of the seconds before would have made `min_requests`. There is no such
-//!   rate at night, or if traffic comes in bursts. And if the nodes that the old generation has to itself have fallen
-//!   silent as well, the clients have gone home.
+//! - Connections rejected before their first request count as failures if there are more than usual and the node's
+//!   requests drop below the baseline by at least half that number. Scanners and balancer health checks are rejected
+//!   too, but they cause no drop in requests.
+//! - Loss of traffic is checked last. Traffic has stopped if almost no requests arrived during a whole bake of at least
+//!   `SILENCE_MIN`, although the lowest rate of the preceding seconds would have produced `min_requests`. Low or bursty
+//!   traffic has no such minimum rate. If traffic has also stopped on the nodes that serve only the old generation, the
+//!   new generation is not the cause.
 
 use std::time::Duration;
 
@@ -25,16 +26,17 @@ use flotilla_spec::AbortOn;
 
 use crate::rollout::observed::{BakeWindow, Baseline, is_silence};
 
-/// Fewest requests of the old generation in the window for its failures to count: a single failure among three
-/// requests must not excuse everything.
+/// Minimum number of requests to the old generation for its failure rate to count. One failure in three requests must
+/// not mask the failures of the new generation.
 const BASELINE_REQUESTS_MIN: u64 = 20;
-/// Shortest silence that counts: clients that come back every few seconds are not gone in between.
+/// Minimum time without traffic for it to count as stopped, which allows for clients that return every few seconds.
 const SILENCE_MIN: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Pass,
-    /// There are too few requests to judge by. `is_idle` says that waiting for more is useless, too.
+    /// There are too few requests for a verdict. `is_idle` is true if the app has no traffic, so waiting for more is
+    /// useless.
     TooFewSamples {
         sampled: u64,
         required: u64,
@@ -43,14 +45,14 @@ pub(super) enum Verdict {
     Fail {
         description: String,
     },
-    /// The requests have stopped. `left` is how long that must still last to be sure.
+    /// Traffic has stopped. `left` is how much longer that must last before the rollout fails.
     Silent {
         description: String,
         left: Duration,
     },
 }
 
-/// Counts the requests that went wrong in one way.
+/// Returns the number of failed requests of one kind.
 type FailureCounter = fn(&GenerationStats) -> u64;
 
 pub(super) fn evaluate(policy: &AbortOn, window: &BakeWindow, from: GenerationId) -> Verdict {
@@ -112,13 +114,13 @@ fn check_rejections(policy: &AbortOn, window: &BakeWindow) -> Option<String> {
     is_bad.then(|| {
         let share = percent(new.rejected, received);
         format!(
-            "{share} of {received} connections and requests were refused before they asked for anything: see \
-             `proxy_protocol`, `tls` and `access` of its ports"
+            "{share} of {received} connections and requests were refused before a request was read: check \
+             `proxy_protocol`, `tls` and `access` of the app's ports"
         )
     })
 }
 
-/// Number of refused connections beyond twice the usual.
+/// Number of rejected connections in excess of twice the baseline.
 fn excess_rejections(window: &BakeWindow) -> u64 {
     window.new.rejected.saturating_sub(Baseline::expected_count(window.baseline.rejected, window.age) * 2)
 }
@@ -131,21 +133,21 @@ fn check_silence(needed: u64, window: &BakeWindow) -> Option<String> {
         && !others_silent;
     is_silent.then(|| {
         let received = match node_requests {
-            0 => "no request".to_owned(),
+            0 => "no requests".to_owned(),
             1 => "1 request".to_owned(),
             node_requests => format!("{node_requests} requests"),
         };
         let baseline = Baseline::expected_count(baseline.requests, *age);
-        format!("{received} came in {} s, where {baseline} did before", age.as_secs())
+        format!("{received} received in {} s, expected about {baseline}", age.as_secs())
     })
 }
 
-/// The numbers that the gate looked at, in words for the events, with all kinds of failures added up.
+/// Summarizes a bake window for an event message, with all kinds of failures added up.
 pub(super) fn summarize(window: &BakeWindow, from: GenerationId) -> String {
     let failures = |stats: &GenerationStats| stats.errors + stats.unreached + stats.resets;
     let failure_rate = |stats: &GenerationStats| percent(failures(stats), stats.requests);
     match (window.new.requests, window.old.requests) {
-        (0, _) => "no request came".to_owned(),
+        (0, _) => "no requests received".to_owned(),
         (new, 0) => format!("{} of {new} requests failed", failure_rate(&window.new)),
         (new, old) => {
             format!(
@@ -157,7 +159,7 @@ pub(super) fn summarize(window: &BakeWindow, from: GenerationId) -> String {
     }
 }
 
-/// Whether `bad / n > error_percent + before / all`, computed in whole numbers.
+/// Whether `bad / n > error_percent + old_bad / total`, computed with integers.
 fn exceeds(policy: &AbortOn, bad: u64, requests: u64, old_bad: u64, old_requests: u64) -> bool {
     let n = u128::from(requests.max(policy.min_requests.into()));
     let (old_bad, total) =
@@ -166,7 +168,7 @@ fn exceeds(policy: &AbortOn, bad: u64, requests: u64, old_bad: u64, old_requests
     bad * 100 * total > (u128::from(policy.error_percent) * total + old_bad * 100) * n
 }
 
-/// Number of requests that surely took longer than `limit`, and number of all requests.
+/// Returns the number of requests that are known to have taken longer than `limit`, and the total number of requests.
 fn count_slow(stats: &GenerationStats, limit: Duration) -> (u64, u64) {
     let limit = limit.as_secs_f64();
     let lower_bounds = std::iter::once(0.0).chain(LATENCY_BUCKETS);
@@ -202,7 +204,7 @@ mod tests {
     fn check_window(window: &BakeWindow, expected: &str) {
         let policy = AbortOn { p99: Duration::from_millis(500), ..AbortOn::default() };
         let actual = match evaluate(&policy, window, GenerationId(6)) {
-            Verdict::Pass => "as well".to_owned(),
+            Verdict::Pass => "pass".to_owned(),
             Verdict::TooFewSamples { sampled, required, is_idle } => {
                 format!("{sampled} of {required}, idle: {is_idle}")
             }
@@ -214,21 +216,21 @@ mod tests {
 
     #[test]
     fn new_generation_is_compared_with_the_old_one_in_the_same_window() {
-        check(make_stats(1000, 0), make_stats(1000, 0), "as well");
-        check(make_stats(1000, 50), make_stats(1000, 0), "as well");
+        check(make_stats(1000, 0), make_stats(1000, 0), "pass");
+        check(make_stats(1000, 50), make_stats(1000, 0), "pass");
         check(
             make_stats(1000, 51),
             make_stats(1000, 0),
             "5.1 % of 1000 requests were answered with 5xx; with generation 6 0.0 % of 1000",
         );
         // Failures that both generations have count against neither.
-        check(make_stats(1000, 240), make_stats(1000, 200), "as well");
+        check(make_stats(1000, 240), make_stats(1000, 200), "pass");
         check(
             make_stats(1000, 260),
             make_stats(1000, 200),
             "26.0 % of 1000 requests were answered with 5xx; with generation 6 20.0 % of 1000",
         );
-        // Three requests of the old generation excuse nothing.
+        // Three requests to the old generation are too few for its failure rate to count.
         check(
             make_stats(100, 9),
             make_stats(3, 3),
@@ -244,8 +246,8 @@ mod tests {
         check(make_stats(30, 6), make_stats(0, 0), "20.0 % of 30 requests were answered with 5xx");
     }
 
-    /// A window of this many seconds. `before` has requests, their lowest rate, and refused connections, each per
-    /// second.
+    /// Builds a window of `seconds`. `baseline` holds the request rate, the minimum request rate and the rate of
+    /// rejected connections, each per second.
     fn traffic(seconds: u64, (requests, rejected): (u64, u64), baseline: (u64, u64, u64)) -> BakeWindow {
         BakeWindow {
             age: Duration::from_secs(seconds),
@@ -262,45 +264,46 @@ mod tests {
 
     #[test]
     fn rejected_connections_count_only_if_requests_drop_too() {
-        let all_rejected = "100.0 % of 90 connections and requests were refused before they asked for anything: see \
-                   `proxy_protocol`, `tls` and `access` of its ports";
+        let all_rejected = "100.0 % of 90 connections and requests were refused before a request was read: check \
+                   `proxy_protocol`, `tls` and `access` of the app's ports";
         check_window(&traffic(1, (0, 90), (100, 0, 0)), all_rejected);
-        // Only a part of the clients is refused.
+        // Only some of the clients are rejected.
         let part = all_rejected.replace("100.0 % of 90", "20.0 % of 1000");
         check_window(&traffic(10, (800, 200), (100, 90, 0)), &part);
-        // A scanner is refused, by day and by night, and no requests are missing.
-        check_window(&traffic(10, (1000, 200), (100, 90, 0)), "as well");
+        // A scanner is rejected, under high and low traffic, and requests do not drop.
+        check_window(&traffic(10, (1000, 200), (100, 90, 0)), "pass");
         check_window(&traffic(10, (0, 200), (0, 0, 0)), "0 of 100, idle: false");
         check_window(&traffic(10, (5, 200), (1, 0, 0)), "5 of 100, idle: false");
-        // A balancer's checks connect and go as ever, while the clients have a quiet moment.
-        check_window(&traffic(10, (900, 100), (100, 90, 10)), "as well");
-        // Connections are refused everywhere, which is not this generation's doing.
+        // A balancer's health checks are rejected at their usual rate, while client traffic dips.
+        check_window(&traffic(10, (900, 100), (100, 90, 10)), "pass");
+        // Connections are rejected on all nodes, so the new generation is not the cause.
         let mut everywhere = traffic(10, (800, 200), (100, 90, 0));
         everywhere.old = GenerationStats { requests: 1600, rejected: 400, ..GenerationStats::default() };
-        check_window(&everywhere, "as well");
+        check_window(&everywhere, "pass");
     }
 
     #[test]
     fn loss_of_steady_traffic_is_distinguished_from_low_traffic() {
-        let silent = |seconds| format!("no request came in {seconds} s, where {} did before", seconds * 100);
+        let silent =
+            |seconds| format!("no requests received in {seconds} s, expected about {}", seconds * 100);
         check_window(&traffic(3, (0, 0), (100, 80, 0)), &format!("{}, 7 s left", silent(3)));
         check_window(&traffic(10, (0, 0), (100, 80, 0)), &format!("{}, 0 s left", silent(10)));
         check_window(
             &traffic(10, (20, 0), (100, 80, 0)),
-            "20 requests came in 10 s, where 1000 did before, 0 s left",
+            "20 requests received in 10 s, expected about 1000, 0 s left",
         );
-        // Fewer requests than before are no silence.
-        check_window(&traffic(10, (300, 0), (100, 80, 0)), "as well");
-        // At night few requests come, in bursts or one now and then.
+        // Reduced traffic does not count as stopped.
+        check_window(&traffic(10, (300, 0), (100, 80, 0)), "pass");
+        // Sporadic or bursty traffic has no minimum rate.
         check_window(&traffic(10, (0, 0), (2, 0, 0)), "0 of 100, idle: true");
         check_window(&traffic(10, (0, 0), (40, 0, 0)), "0 of 100, idle: true");
-        // There are too few requests to tell yet, so the bake is extended.
+        // There are too few requests for a verdict, so the bake is extended.
         check_window(&traffic(10, (0, 0), (6, 4, 0)), "0 of 100, idle: false");
         check_window(
             &traffic(30, (0, 0), (6, 4, 0)),
-            "no request came in 30 s, where 180 did before, 0 s left",
+            "no requests received in 30 s, expected about 180, 0 s left",
         );
-        // The nodes that the rollout has not touched are as silent.
+        // Traffic has also stopped on the nodes that the rollout has not reached.
         let idle_everywhere = BakeWindow { others_silent: true, ..traffic(10, (0, 0), (100, 80, 0)) };
         check_window(&idle_everywhere, "0 of 100, idle: true");
         // Requests that the old generation still gets on the node, on a port of its own or as its share, are not
@@ -324,8 +327,8 @@ mod tests {
             stats.latency[bucket] = 20;
             stats
         };
-        check(slow(9), make_stats(0, 0), "as well");
+        check(slow(9), make_stats(0, 0), "pass");
         check(slow(10), make_stats(0, 0), "2.0 % of 1000 requests took longer than 500ms");
-        check(slow(10), slow(10), "as well");
+        check(slow(10), slow(10), "pass");
     }
 }

@@ -1,5 +1,5 @@
-//! Brings an app to nodes that become eligible while its rollout is unfinished: new members, nodes that were undrained
-//! or uncordoned, and replacements for nodes that are draining or lost.
+//! Adds an app to nodes that become eligible while its rollout is unfinished: new members, nodes that were undrained or
+//! uncordoned, and replacements for nodes that are draining or lost.
 //!
 //! Such a node first gets the stable generation. Once that is healthy there, the node joins the rollout like any other,
 //! so it has the new generation ready before the stable one is withdrawn. A node that cannot run the stable generation
@@ -15,7 +15,7 @@ use flotilla_spec::{AppSpec, Replicas};
 use super::{AppView, Plan, WaitReason};
 use crate::rollout::placement::{self, LivenessSets};
 
-/// What is next for one generation on a node that should have it and does not.
+/// The next step for a node that should have a generation and does not: a transition, or the reason to wait.
 pub(super) struct Join {
     node: NodeId,
     generation: GenerationId,
@@ -41,8 +41,8 @@ impl Join {
     }
 }
 
-/// The joins for the rollout to `new`. There are none without a stable generation: a first rollout has no canary, and
-/// other nodes get the app when it completes.
+/// Plans the joins for the rollout to `new`. There are none without a stable generation: a first rollout has no canary,
+/// and other nodes get the app when it completes.
 pub(super) fn joins(view: &AppView<'_>, new: GenerationId, rollout: &Rollout) -> Vec<Join> {
     let Some(stable) = rollout.from.filter(|_| !rollout.state.is_finished()) else { return Vec::new() };
     let record = |generation| view.fleet.generation(view.name, generation);
@@ -62,7 +62,7 @@ pub(super) fn joins(view: &AppView<'_>, new: GenerationId, rollout: &Rollout) ->
         return joins;
     }
     for node in missing_nodes(view, &new_record.spec, &with_new, &with_stable) {
-        // A rollout that all nodes have left needs this one in any case.
+        // If all nodes have left the rollout, this node joins without waiting for the stable generation.
         let starts_stable =
             with_stable.contains(&node) && !view.is_serving_healthy(node) && !rollout.steps.is_empty();
         let next = check_assignable(view, node, new, &new_record.spec).and_then(|()| match starts_stable {

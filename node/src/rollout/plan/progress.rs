@@ -1,4 +1,4 @@
-//! Moves one rollout on, from node to node, or back.
+//! Advances a rollout from node to node, or rolls it back.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -22,30 +22,30 @@ use crate::{
     },
 };
 
-/// Shortest time between two beginnings of a bake, so that a target that flaps costs the log little.
+/// Minimum interval between restarts of a bake, so that a flapping target causes few log entries.
 const BAKE_RESTART_INTERVAL: Duration = Duration::from_secs(1);
-/// Most bakes that a step may last in all while it has too few requests to be judged by. After that it goes on,
-/// judged by what there was: an app with little traffic must finish, too.
+/// Maximum length of a step with too few requests, as a multiple of the bake time. After that the gate decides on the
+/// requests seen so far, so that a rollout with little traffic also finishes.
 const BAKES_MAX: u32 = 3;
-/// How quickly a node must be ready to go on without a log entry in between, if it may shift by then.
+/// Delay before `Ready` is recorded for a node. A node that can start shifting sooner skips that log entry.
 const READY_RECORD_DELAY: Duration = Duration::from_millis(250);
 
-/// What comes next on one node.
+/// The next action of a rollout on one node.
 enum NodeAction {
     Step(Step),
-    /// The node has baked with this share, and the gate lets it on. `saw` is what the gate saw, if it was asked.
+    /// The node has passed the bake at this traffic share. `observation` summarizes the traffic, if the gate was evaluated.
     Passed {
         percent: u8,
         observation: Option<String>,
     },
-    /// The node may shift as soon as the others let it.
+    /// The node is ready to shift traffic, as soon as the rollout strategy allows it.
     Shift,
     Wait(WaitReason),
     Fail(String),
     Idle,
 }
 
-/// A rollout that goes forward.
+/// A rollout in the `Progressing` state, with the inputs needed to plan it.
 struct ActiveRollout<'a> {
     view: &'a AppView<'a>,
     generation: GenerationId,
@@ -137,7 +137,7 @@ pub(super) fn progress(
     plan.waiting.extend(waits.into_iter().map(|(node, cause)| view.wait_status(generation, node, cause)));
 }
 
-/// The reason to wait for other apps that must serve this app's hosts first, everywhere; `None` if there is none.
+/// Returns the reason to wait if an app that takes over one of this app's hosts has not finished its own rollout.
 fn pending_handover(next_owners: &[NextOwner<'_>]) -> Option<WaitReason> {
     let owner = next_owners.iter().find(|owner| !owner.rollout.state.is_finished())?;
     Some(WaitReason::HostHandover { host: owner.host.clone(), to: owner.app.clone() })
@@ -197,9 +197,9 @@ impl ActiveRollout<'_> {
             }
             Step::Ready if is_healthy => NodeAction::Shift,
             Step::Ready => NodeAction::Wait(WaitReason::NotReady { detail }),
-            // Nothing served before, so there is nothing to compare with and nothing to protect.
+            // No earlier generation is serving, so there is no baseline to compare with and no traffic to protect.
             Step::Shifting { .. } if serves && self.rollout.from.is_none() => NodeAction::Step(Step::Done),
-            // Without a bake there is no need to write down that one begins.
+            // Without a bake, the `Monitoring` step need not be recorded.
             Step::Shifting { percent, .. } if has_share(*percent) && is_healthy && !self.has_bake() => {
                 NodeAction::Passed { percent: *percent, observation: None }
             }
@@ -207,7 +207,7 @@ impl ActiveRollout<'_> {
                 NodeAction::Step(Step::Monitoring { since: now, percent: *percent })
             }
             Step::Shifting { since, .. } => {
-                let overdue = self.check_deadline(*since, node_report, "does not serve", &detail);
+                let overdue = self.check_deadline(*since, node_report, "not serving", &detail);
                 overdue.unwrap_or(NodeAction::Wait(WaitReason::Shifting { detail }))
             }
             Step::Monitoring { since, percent } if serves && is_healthy => self.bake(node, *since, *percent),
@@ -223,7 +223,7 @@ impl ActiveRollout<'_> {
     fn will_reallocate_ports(&self, node: NodeId) -> bool {
         let entry = |entry: &&DesiredState<'_>| entry.node == node && entry.generation == self.generation;
         let entry = self.view.assigned.iter().find(entry);
-        // A report from before the ports were exchanged says nothing about the new ones.
+        // A report from before the ports were reallocated does not apply to the new ports.
         entry.is_some_and(|entry| {
             replaceable_ports(self.view, entry).is_some() || !self.view.has_applied(node, entry.assignment)
         })
@@ -240,7 +240,7 @@ impl ActiveRollout<'_> {
         let overdue = self.view.elapsed_while_live(since, node_report) >= deadline
             && self.view.observed.grace_period_elapsed();
         let deadline = humantime::format_duration(deadline);
-        let detail = if detail.is_empty() { "it says nothing of the generation" } else { detail };
+        let detail = if detail.is_empty() { "the node reported no details" } else { detail };
         overdue.then(|| NodeAction::Fail(format!("{problem} after {deadline}: {detail}")))
     }
 
@@ -248,8 +248,8 @@ impl ActiveRollout<'_> {
         self.rollout.steps.values().any(|step| step.share().is_some())
     }
 
-    /// The apps that take hosts over from this one. The rollout waits for them until the new generation has its first
-    /// share.
+    /// Returns the apps that take over hosts from this one. The rollout waits for them only until the new generation
+    /// gets its first traffic share.
     fn next_owners(&self) -> Vec<NextOwner<'_>> {
         if self.has_started_shifting() || self.view.with_desired(Desired::Serve).next().is_none() {
             return Vec::new();
@@ -262,8 +262,8 @@ impl ActiveRollout<'_> {
         fleet.next_host_owners(self.view.name).into_iter().filter_map(newest).collect()
     }
 
-    /// The reason to turn back because an app that was to take a host over went back itself: then this app keeps the
-    /// host.
+    /// Returns the reason to roll back if an app that was to take over a host has failed or was rolled back. This app
+    /// then keeps the host.
     fn failed_handover(&self, next_owners: &[NextOwner<'_>]) -> Option<String> {
         let is_rolled_back = |owner: &&NextOwner<'_>| match owner.rollout.state {
             RolloutState::RollingBack | RolloutState::RolledBack | RolloutState::Failed => {
@@ -275,16 +275,16 @@ impl ActiveRollout<'_> {
             | RolloutState::Superseded => false,
         };
         let NextOwner { app, host, .. } = next_owners.iter().find(is_rolled_back)?;
-        Some(format!("app `{app}`, which was to take the host `{host}`, went back"))
+        Some(format!("the rollout of app `{app}`, which was to take over the host `{host}`, failed"))
     }
 
-    /// Whether steps are baked and judged at all.
+    /// Whether each step has a bake, during which the gate is evaluated.
     fn has_bake(&self) -> bool {
         !self.is_expedited && self.rollout.from.is_some() && !self.record.spec.rollout.min_healthy.is_zero()
     }
 
-    /// The next step of a node that bakes. A bake counts only as far as this leader has watched it: what nobody has
-    /// seen promotes nothing. If too few requests came it is extended, unless the app gets no requests at all.
+    /// Returns the next action for a baking node. Only the bake time that this leader has observed counts. With too few
+    /// requests the bake is extended, unless the app has no traffic at all.
     fn bake(&self, node: NodeId, since: Timestamp, percent: u8) -> NodeAction {
         let Some(from) = self.rollout.from.filter(|_| self.has_bake()) else {
             return NodeAction::Passed { percent, observation: None };
@@ -323,7 +323,7 @@ impl ActiveRollout<'_> {
         }
     }
 
-    /// What the gate saw on the nodes that go on now, for the events.
+    /// Joins the gate's observations for the nodes that advance now, for the event message.
     fn gate_summary(&self, moves: &[(NodeId, Step)], observations: Vec<(NodeId, String)>) -> String {
         let advances = |node: &NodeId| moves.iter().any(|(moved, _)| moved == node);
         let summaries = observations.into_iter().filter(|(node, _)| advances(node));
@@ -332,7 +332,7 @@ impl ActiveRollout<'_> {
         summaries.collect::<Vec<_>>().join("; ")
     }
 
-    /// Gives nodes that have passed a bake their next share. Nodes that move together wait for each other.
+    /// Advances nodes that have passed a bake to their next traffic share. Nodes that move together wait for each other.
     fn advance_passed(
         &self,
         passed: &[(NodeId, u8)],
@@ -363,7 +363,7 @@ impl ActiveRollout<'_> {
         }
     }
 
-    /// The shares that each node goes through.
+    /// The traffic shares, in percent, that each node steps through.
     fn percents(&self) -> &[u8] {
         let policy = &self.record.spec.rollout;
         let in_one_step =
@@ -379,8 +379,7 @@ impl ActiveRollout<'_> {
         }
     }
 
-    /// Whether the rollout waits for its user before this share. It asks once: before the last of several shares, or
-    /// before the first if there is only one.
+    /// Whether the rollout needs a manual promotion before this traffic share. It needs only one: before the step to 100%.
     fn waits_for_promotion(&self, percent: u8) -> bool {
         let needs_promotion =
             !self.record.spec.rollout.auto_promote && self.rollout.promotion == Promotion::AsSpecified;
@@ -394,7 +393,8 @@ impl ActiveRollout<'_> {
         in_waves && policy.canaries() > 0 && self.waits_for_promotion(100)
     }
 
-    /// Records that nodes are ready if they have to wait for longer.
+    /// Records the `Ready` step for nodes that are ready but still cannot shift `READY_RECORD_DELAY` after they started
+    /// preparing.
     fn record_ready(
         &self,
         may_shift: &[NodeId],
@@ -424,8 +424,8 @@ impl ActiveRollout<'_> {
             return;
         }
         let mut may_shift = may_shift.to_vec();
-        // Nodes on which the old generation does not do well go first, because there is the least to lose; then one
-        // failure domain follows the other.
+        // Nodes on which the old generation is unhealthy go first, because they have the least to lose. The rest go one
+        // failure domain at a time.
         let zone =
             |node: &NodeId| self.view.fleet.members.get(node).map(|member| (&member.region, &member.zone));
         may_shift.sort_by_key(|node| (self.view.is_serving_healthy(*node), zone(node), *node));
@@ -450,7 +450,7 @@ impl ActiveRollout<'_> {
             return;
         }
         let shift = |node, percent| (node, Step::Shifting { since: self.view.now, percent });
-        // Nothing serves yet that could be lost.
+        // No earlier generation is serving, so all nodes can shift at once.
         if self.rollout.from.is_none() {
             moves.extend(may_shift.into_iter().map(|node| shift(node, 100)));
             return;
@@ -460,8 +460,8 @@ impl ActiveRollout<'_> {
                 self.shift_in_waves(&may_shift, moves, waits)
             }
             RolloutStrategy::BlueGreen | RolloutStrategy::AllAtOnce => {
-                // A node that comes late joins the others at their share. The new generation is ready on every node
-                // that moves, and the old one warm behind it.
+                // A late node joins the others at their traffic share. The new generation is ready on every node that
+                // shifts, and the old one stays warm for a rollback.
                 let least = steps.values().filter_map(Step::share).min();
                 let percent = least.unwrap_or(self.percents()[0]);
                 if !has_started && self.waits_for_promotion(percent) {
@@ -483,7 +483,7 @@ impl ActiveRollout<'_> {
         let (policy, steps) = (&self.record.spec.rollout, &self.rollout.steps);
         let since = self.view.now;
         let canaries = usize::try_from(policy.canaries()).unwrap_or(usize::MAX).min(steps.len());
-        // A node that is done now makes room at once: both are one command.
+        // A node that finishes in this round frees its slot immediately, in the same command.
         let finishes = |node: &NodeId| moves.iter().any(|(moving, to)| moving == node && *to == Step::Done);
         let done: BTreeSet<NodeId> = steps
             .iter()
@@ -517,10 +517,9 @@ impl ActiveRollout<'_> {
         }
     }
 
-    /// Whether a node counts as being in mid-shift, and so holds its place. A node that went down there may have been
-    /// taken down by what it took, so the next one does not follow until it is back and has told how it went. A
-    /// rollout goes on without such a node if nothing served before, because then all nodes shift together, or if it
-    /// is expedited, because then an operator has vouched for the generation.
+    /// Whether a node counts as mid-shift, and so occupies a slot in the wave. If it went down during the shift, the
+    /// new generation may have caused that, so it keeps the slot until it is back and has reported. The exceptions are
+    /// a first rollout, in which all nodes shift together, and an expedited rollout, which an operator has approved.
     fn in_flight(&self, node: NodeId, step: &Step) -> bool {
         match step {
             Step::Shifting { .. } | Step::Monitoring { .. } => match self.view.liveness(node) {
@@ -531,21 +530,21 @@ impl ActiveRollout<'_> {
         }
     }
 
-    /// The next step of a node that went down in mid-shift: if it stays away, it has failed.
+    /// Returns the next action for a node that went down mid-shift: wait for it, and fail after `healthy_deadline`.
     fn down_during_shift(&self, node: NodeId) -> NodeAction {
         let deadline = self.record.spec.rollout.healthy_deadline;
         let left = deadline.saturating_sub(self.view.observed.silent_for(node));
         if left.is_zero() {
             let deadline = humantime::format_duration(deadline);
             return NodeAction::Fail(format!(
-                "went down while it took the generation, and is not back after {deadline}"
+                "went down while shifting traffic and did not recover within {deadline}"
             ));
         }
         NodeAction::Wait(WaitReason::DownDuringShift { left })
     }
 
-    /// Whether the node serves the app and no other node that does would stay as it is. The only node that is alive
-    /// has nobody to wait for, unless another is joining.
+    /// Whether shifting this node would leave no other healthy replica untouched. The only live node does not wait,
+    /// unless another node is joining.
     fn takes_the_last_replica(&self, node: NodeId, shifting: &[NodeId], done: &BTreeSet<NodeId>) -> bool {
         let view = self.view;
         let stays = |other: NodeId| {
@@ -559,7 +558,7 @@ impl ActiveRollout<'_> {
         view.is_serving_healthy(node) && !another && (!alone || self.awaits_join)
     }
 
-    /// Whether all nodes are done that can be. A node that is down catches up by its assignment.
+    /// Whether all nodes are done, except those that are down. Such a node catches up from its assignment when it returns.
     fn is_complete(&self) -> bool {
         let steps = &self.rollout.steps;
         let settled = |(node, step): (&NodeId, &Step)| {
@@ -569,19 +568,18 @@ impl ActiveRollout<'_> {
         steps.values().any(|step| *step == Step::Done) && steps.iter().all(settled)
     }
 
-    /// Whether the rollout has made no progress for too long. A bake that goes well is progress, however long it
-    /// takes.
+    /// Whether the rollout has exceeded its progress deadline. A healthy bake counts as progress, however long it takes.
     fn is_overdue(&self) -> bool {
         let bakes = self.rollout.steps.iter().any(|(node, step)| {
             let is_healthy =
                 self.view.report(*node, self.generation).is_some_and(GenerationReport::is_healthy);
             is_healthy && matches!(step, Step::Monitoring { .. })
         });
-        // While a certificate was waited for, nothing could be done here.
+        // Time spent waiting for a certificate does not count.
         let certified = certificates::last_progress_at(self.view.fleet, &self.record.spec);
         let mut elapsed = self.view.now.since(self.rollout.progressed.max(certified));
         // A canary may have waited for its promotion for longer than the deadline, and must survive a restart of its
-        // node. The time counts from the node's return; `gone` limits how long it may be down.
+        // node. The time counts from the node's return; `down_during_shift` limits how long it may be down.
         for (node, _) in self.rollout.steps.iter().filter(|(node, step)| self.in_flight(**node, step)) {
             elapsed = elapsed.min(
                 self.view.observed.live(*node).map_or(Duration::ZERO, |node_report| node_report.live_for),
@@ -612,7 +610,7 @@ impl ActiveRollout<'_> {
 
     fn roll_back_or_pause(&self, reason: String, plan: &mut Plan) {
         let (app, generation) = (self.view.name.clone(), self.generation);
-        // A rollback is not rolled back, because what it came from was worse.
+        // A failed rollback is paused, not rolled back, because the version that it replaces is worse.
         let is_rollback = self.view.app.history.back().is_some_and(|last| match last.cause {
             Cause::Applied => false,
             Cause::RolledBackTo { .. } => true,
@@ -625,8 +623,8 @@ impl ActiveRollout<'_> {
     }
 }
 
-/// Moves a rollback on. It never waits for a bake and never turns round again: it waits until the nodes are back at
-/// `from`, and for each no longer than for a node that takes a generation.
+/// Advances a rollback, which has no bake and is never reversed. Waits until each node serves the generation `from`
+/// again, for at most `healthy_deadline` per node.
 pub(super) fn progress_rollback(
     view: &AppView<'_>,
     generation: GenerationId,
@@ -676,5 +674,5 @@ pub(super) fn progress_rollback(
 
 fn describe_rollback_failure(view: &AppView<'_>, node: NodeId, detail: &str) -> String {
     let suffix = if detail.is_empty() { String::new() } else { format!(": {detail}") };
-    format!("node {} does not get back{suffix}", view.fleet.node_name(node))
+    format!("node {} failed to roll back{suffix}", view.fleet.node_name(node))
 }

@@ -1,10 +1,10 @@
-//! Runs rollouts under random trouble: nodes that die, restart, lag or are cut off, reports and commands that are
-//! lost, leaders that change, ports and targets that fail, users who change their minds. Then the trouble ends, and
-//! everything must come to rest.
+//! Runs rollouts under random faults: nodes that crash, restart, lag or are partitioned, lost reports and commands,
+//! leader changes, failing ports and targets, and conflicting user commands. Then all faults are healed, and the fleet
+//! must converge.
 //!
-//! Each seed is one run. `SEED=7` runs that one and prints what happened; `SEEDS=2000` runs more. A fuzzer decides by
-//! the bytes of its input instead.
-#![allow(clippy::unwrap_used, reason = "a run ends where it goes wrong")]
+//! Each seed is one run. `SEED=7` runs only that seed and prints a trace; `SEEDS=2000` runs more seeds. The fuzzer
+//! supplies the random choices from its input instead.
+#![allow(clippy::unwrap_used, reason = "a simulation should panic on failure")]
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -35,12 +35,13 @@ use crate::{
 const SEEDS: u64 = 300;
 const REPORT_TIMEOUT: Duration = Duration::from_millis(1500);
 const FAULT_STEPS: u32 = 120;
-/// Number of steps without trouble, of one second each: several times the deadlines of an app together.
+/// Maximum number of fault-free steps, one second each, for the fleet to converge: several times the sum of an app's
+/// deadlines.
 const RECOVERY_STEPS: u32 = 600;
 const APPS: [&str; 3] = ["one", "two", "three"];
 
-/// The generator SplitMix64, which is the same everywhere and for ever, so a seed stays the same run. Choices that
-/// were made beforehand come first.
+/// A SplitMix64 generator, which is stable across platforms and versions, so a seed always reproduces the same run.
+/// Scripted choices are consumed first.
 struct Random {
     scripted: VecDeque<u8>,
     state: u64,
@@ -75,10 +76,10 @@ impl Random {
     }
 }
 
-/// A member with a proxy that does what the real agent's plan says.
+/// A simulated member with a fake proxy that is driven by the real agent's planner.
 struct Node {
     up: bool,
-    /// Whether the node is cut off from the others: it serves on, and nobody hears of it.
+    /// Whether the node is partitioned from the others: it keeps serving, but its reports do not arrive.
     partitioned: bool,
     /// The fleet as far as the node has applied it.
     fleet: Fleet,
@@ -89,16 +90,17 @@ struct Simulation {
     random: Random,
     log: TestLog,
     nodes: BTreeMap<NodeId, Node>,
-    /// Reports that the leader has heard: since when without a gap, when last, and the last one.
+    /// Reports received by the leader, per node: when uninterrupted reporting began, when the last report arrived, and
+    /// that report.
     reports: BTreeMap<NodeId, (u64, u64, ObservedNode)>,
     leader_since: u64,
     windows: BakeWindows,
-    /// The apps that the real coordinator would have looked at.
+    /// Selects the apps that the real coordinator would plan.
     dirty_set: DirtySet,
-    /// Windows of the real coordinator.
+    /// Bake windows updated only for dirty apps, as in the real coordinator.
     incremental_windows: BakeWindows,
     verbose: bool,
-    /// Kinds of transitions that were made.
+    /// The kinds of transitions that this run has produced.
     transition_kinds: BTreeSet<&'static str>,
 }
 
@@ -127,7 +129,7 @@ impl Simulation {
     fn trace(&self, message: impl FnOnce() -> String) {
         if self.verbose {
             let second = self.log.now.0 as f64 / 1000.0;
-            #[allow(clippy::print_stdout, reason = "this is what SEED is for")]
+            #[allow(clippy::print_stdout, reason = "prints the trace requested with SEED")]
             {
                 println!("{second:>8.1} {}", message());
             }
@@ -150,17 +152,17 @@ impl Simulation {
                     self.random.pick(&[Availability::Active, Availability::Cordoned, Availability::Draining]);
                 self.apply_as_user(Change::SetAvailability { node: id, availability });
             }
-            10..13 => self.update_node(id, "dies", |node| {
+            10..13 => self.update_node(id, "crashes", |node| {
                 node.up = false;
                 node.proxy.restart();
             }),
             13..18 => self.update_node(id, "starts", |node| node.up = true),
-            18..20 => self.update_node(id, "is cut off", |node| node.partitioned = true),
-            20..23 => self.update_node(id, "is reached again", |node| node.partitioned = false),
+            18..20 => self.update_node(id, "is partitioned", |node| node.partitioned = true),
+            20..23 => self.update_node(id, "is reachable again", |node| node.partitioned = false),
             23..25 => self.update_node(id, "has bad targets", |node| node.proxy.targets_healthy = false),
             25..28 => self.update_node(id, "has good targets", |node| node.proxy.targets_healthy = true),
-            28 => self.update_node(id, "has its ports taken", |node| node.proxy.bind_fails = true),
-            29..31 => self.update_node(id, "has its ports back", |node| node.proxy.bind_fails = false),
+            28 => self.update_node(id, "has port conflicts", |node| node.proxy.bind_fails = true),
+            29..31 => self.update_node(id, "has no port conflicts", |node| node.proxy.bind_fails = false),
             31..33 => self.new_leader(id),
             35..39 => {
                 let action = self.random.pick(&[
@@ -181,7 +183,7 @@ impl Simulation {
                 let member = member(&format!("m{}", self.log.now.0));
                 let result = self.log.apply(Change::AddMember { member });
                 self.trace(|| format!("a node joins: {result:?}"));
-                let Ok(Reply::Member { node }) = result else { panic!("a member is answered") };
+                let Ok(Reply::Member { node }) = result else { panic!("expected a `Member` reply") };
                 self.nodes.insert(node, Node::new());
             }
             _ => {}
@@ -194,7 +196,7 @@ impl Simulation {
     }
 
     fn new_leader(&mut self, id: NodeId) {
-        self.trace(|| format!("node {id} leads"));
+        self.trace(|| format!("node {id} becomes the leader"));
         self.log.take_control(id);
         self.reports.clear();
         self.leader_since = self.log.now.0;
@@ -260,8 +262,7 @@ impl Simulation {
         }
     }
 
-    /// Makes one step. `mishap` is how often, in percent, a node lags, a report is lost, or a leader dies with its
-    /// commands.
+    /// Runs one step. `fault_percent` controls how often a node lags, a report is lost, or the leader's commands are lost.
     fn step(&mut self, time: Duration, fault_percent: u64) {
         self.log.advance_time(time);
         let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
@@ -308,20 +309,20 @@ impl Simulation {
         });
     }
 
-    /// Checks that looking at some apps only leads to the same plan.
+    /// Checks that planning only the dirty apps produces the same plan as planning all apps.
     fn check_incremental_plan(&mut self, observed: &ObservedState, full_plan: &Plan) {
         let (fleet, now) = (Arc::new(self.log.fleet.clone()), self.log.now);
         let names = self.dirty_set.dirty_apps(&fleet, observed);
         let names = names.unwrap_or_else(|| fleet.apps.keys().cloned().collect());
         if fleet.apps.keys().any(|name| !names.contains(name)) {
-            self.transition_kinds.insert("looks at some apps");
+            self.transition_kinds.insert("incremental plan");
         }
         assert_eq!(
             self.incremental_windows.update(&fleet, &names, &observed.reports, now),
             observed.windows,
-            "with a look at {names:?}"
+            "with dirty apps {names:?}"
         );
-        assert_eq!(plan_apps(&fleet, observed, now, &names), *full_plan, "with a look at {names:?}");
+        assert_eq!(plan_apps(&fleet, observed, now, &names), *full_plan, "with dirty apps {names:?}");
         self.dirty_set.set_active(full_plan.active.clone());
     }
 
@@ -344,9 +345,9 @@ impl Simulation {
         self.reports.insert(id, (since, now, observed));
     }
 
-    /// Ends all trouble for good.
+    /// Heals all faults and runs until the fleet has converged.
     fn heal_and_converge(&mut self) {
-        self.trace(|| "all is calm".to_owned());
+        self.trace(|| "all faults are healed".to_owned());
         for node in self.nodes.values_mut() {
             (node.up, node.partitioned) = (true, false);
             (node.proxy.targets_healthy, node.proxy.bind_fails) = (true, false);
@@ -361,7 +362,7 @@ impl Simulation {
                 return;
             }
         }
-        panic!("no rest: {}", self.convergence_error().unwrap());
+        panic!("failed to converge: {}", self.convergence_error().unwrap());
     }
 
     fn convergence_error(&self) -> Option<String> {
@@ -379,7 +380,7 @@ fn spec_of(fleet: &Fleet, name: &AppName) -> flotilla_spec::AppSpec {
     fleet.apps.get(name).map_or_else(|| spec(name.as_str(), "80", ""), |app| (*app.spec).clone())
 }
 
-/// Checks that a shift leaves one node that serves well as it is, if there is another one at all.
+/// Checks that a shift leaves at least one healthy replica untouched, unless only one node is live.
 fn check_replicas(before: &Fleet, after: &Fleet, observed: &ObservedState, transition: &Transition) {
     let Transition::Advance { app, generation, .. } = transition else { return };
     let key = (app.clone(), *generation);
@@ -387,7 +388,7 @@ fn check_replicas(before: &Fleet, after: &Fleet, observed: &ObservedState, trans
         let steps = fleet.rollouts[&key].steps.iter();
         steps.filter(|(_, step)| matches!(step, Step::Shifting { .. })).map(|(node, _)| *node).collect()
     };
-    // A node whose share grows serves both generations, and well, so only its first share is a risk.
+    // A node whose share increases already serves both generations, so only its first share is a risk.
     let had_share = |node: &NodeId| before.rollouts[&key].steps.get(node).and_then(Step::share).is_some();
     let moved = shifting(before);
     let moving: BTreeSet<NodeId> =
@@ -410,10 +411,10 @@ fn check_replicas(before: &Fleet, after: &Fleet, observed: &ObservedState, trans
         return;
     }
     let alone = after.rollouts[&key].steps.keys().filter(|node| live(node).is_some()).count() == 1;
-    assert!(alone || !ready.is_subset(&moving), "{moving:?} shift, and only {ready:?} serve well");
+    assert!(alone || !ready.is_subset(&moving), "{moving:?} are shifting, but only {ready:?} are healthy");
 }
 
-/// Checks that no more nodes hold an unproven generation than a wave has, whether they are up or not.
+/// Checks that the number of nodes in mid-shift, up or down, does not exceed the wave size.
 fn check_wave(before: &Fleet, after: &Fleet, transition: &Transition) {
     let Transition::Advance { app, generation, .. } = transition else { return };
     let key = (app.clone(), *generation);
@@ -431,10 +432,10 @@ fn check_wave(before: &Fleet, after: &Fleet, transition: &Transition) {
     let limit = wave.max(policy.canaries() as usize);
     let is_within_limit =
         !in_waves || !has_grown || pace::is_expedited(after, app, *generation) || count <= limit;
-    assert!(is_within_limit, "{count} nodes at once, and a wave has {limit}: {rollout:?}");
+    assert!(is_within_limit, "{count} nodes in mid-shift exceed the wave size of {limit}: {rollout:?}");
 }
 
-/// Checks that a completing rollout does not withdraw an app of all nodes from a node that serves it and could go on.
+/// Checks that completing a rollout does not withdraw an app with `replicas = "all"` from a healthy, eligible node.
 fn check_completion(before: &Fleet, observed: &ObservedState, transition: &Transition) {
     let Transition::Complete { app, generation } = transition else { return };
     let key = (app.clone(), *generation);
@@ -455,7 +456,7 @@ fn check_completion(before: &Fleet, observed: &ObservedState, transition: &Trans
     }
 }
 
-/// Checks that a rollout that a user has paused moves only when a user says so.
+/// Checks that the planner never advances or completes a paused rollout.
 fn check_paused(before: &Fleet, transition: &Transition) {
     let (Transition::Advance { app, generation, .. } | Transition::Complete { app, generation }) = transition
     else {
@@ -485,7 +486,7 @@ fn kind(transition: &Transition) -> &'static str {
     }
 }
 
-/// Makes one run, and returns the kinds of transitions that were made.
+/// Runs one simulation, and returns the kinds of transitions that it produced.
 fn run(random: Random, verbose: bool) -> BTreeSet<&'static str> {
     let mut simulation = Simulation::new(random, 4, verbose);
     for _ in 0..FAULT_STEPS {
@@ -497,8 +498,8 @@ fn run(random: Random, verbose: bool) -> BTreeSet<&'static str> {
     simulation.transition_kinds
 }
 
-/// Makes one run whose choices are the bytes of `data`, as far as they go.
-#[allow(unreachable_pub, reason = "the door for the fuzzer is in fuzz.rs")]
+/// Runs one simulation that takes its random choices from `data`, until those bytes are used up.
+#[allow(unreachable_pub, reason = "re-exported for the fuzzer in fuzz.rs")]
 pub fn rollout_plan(data: &[u8]) {
     let verbose = std::env::var_os("TOLD").is_some();
     let _kinds = run(Random { scripted: data.iter().copied().collect(), state: 0 }, verbose);
@@ -522,8 +523,8 @@ fn rollouts_converge_after_random_faults() {
         let Ok(kinds) = outcome else { panic!("run again with SEED={seed}") };
         kinds.into_iter().for_each(|kind| *counts.entry(kind).or_insert(0) += 1);
     }
-    // This guards the simulation itself: trouble that never leads to a rollback proves nothing about one.
-    assert_eq!(counts.len(), 12, "the runs came no further than {counts:?}");
+    // Guards the coverage of the simulation: if no run leads to a rollback, rollbacks are untested.
+    assert_eq!(counts.len(), 12, "the runs covered only {counts:?}");
 }
 
 /// Rolls out a second version with default settings on healthy nodes under load. Returns how long that took, and the

@@ -1,5 +1,5 @@
-//! A log with one reader, which both test drivers of the plan need.
-#![allow(clippy::unwrap_used, reason = "a test ends where it goes wrong")]
+//! Fixtures shared by the planner's simulation and transcript tests: a state machine driven without Raft, and builders.
+#![allow(clippy::unwrap_used, reason = "a test should panic on failure")]
 
 use std::time::Duration;
 
@@ -57,13 +57,14 @@ pub(crate) fn app(name: &str) -> AppName {
     AppName::parse(name).unwrap()
 }
 
-/// Makes a spec. `listen` and the further `tables` are JSON.
+/// Builds an app spec. `listen` and the additional `tables` are JSON fragments.
 pub(crate) fn spec(app: &str, listen: &str, tables: &str) -> AppSpec {
     let json = format!(r#"{{"name":"{app}","listen":[{listen}],"targets":["10.0.0.1:80"]{tables}}}"#);
     AppSpec::from_json(json.as_bytes()).unwrap_or_else(|err| panic!("{json}: {err}"))
 }
 
-/// The report of a node that does as it is asked on one generation; `None` if it has let go of it.
+/// Returns the report on a generation from a healthy node that has applied the assignment; `None` if it has removed the
+/// generation.
 pub(crate) fn expected_report(
     fleet: &Fleet,
     node: NodeId,

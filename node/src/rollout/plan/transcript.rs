@@ -1,29 +1,29 @@
-//! Rollouts as stories, in `testdata/rollout/*.txt`: what happened, and below `----` what the plan made
-//! of it. Read these first; `UPDATE=1` writes what the plan says now, and the diff is to be read.
+//! Transcript tests for rollouts, in `testdata/rollout/*.txt`: input commands, and below `----` the planner's output.
+//! Read these first. `UPDATE=1` rewrites the expected output; review the diff.
 //!
 //! ```text
-//! nodes N..                 these are members and report; the first one leads
-//! join N..                  more members, later
+//! nodes N..                 initial members, all reporting; the first one is the leader
+//! join N..                  adds members
 //! apply APP listen=P.. ..   settings of [app.rollout] and [app.placement] as key=value; hosts=H,.. of an HTTP port;
 //!                           APP .. & APP .. are one change
 //! rollback APP | delete APP
-//! obey [N..]                these nodes, or all that are up, do what they are asked and report it
+//! obey [N..]                these nodes, or all that are up, apply their assignments and report
 //! report N APP/new READINESS [pins=N] [digest=other] [: detail]
 //!                           a report on the wanted generation; APP/old: on the one before it
 //! traffic N APP/new requests=N [errors=N] [unreached=N] [resets=N] [rejected=N] [slow=N]
-//!                           adds to what that generation has done there
+//!                           adds to that generation's counters on the node
 //! before N APP requests=N [steady=N] [rejected=N]
-//!                           load of the app there, per second, before the wanted generation took its share
+//!                           baseline load of the app on the node, per second, before the shift
 //! steer APP pause|resume|promote|promote-in-full|abort
 //! down N.. | up N..         stops reporting; reports again
 //! node N AVAILABILITY
 //! version N VERSION         the node now runs this version
 //! drain N deadline=T quiet=T [leaves]   begins a drain of the node
 //! load N connections=N quiet=T          load of the node; quiet grows with time
-//! leader N                  a new leader, which has heard from no node yet
+//! leader N                  elects a new leader, which has received no reports yet
 //! tick [TIME] [lost]        time passes, then plan and apply until nothing is left to do; or the
 //!                           commands of one plan are lost with the leader that made it
-//! asked APP                 what each node is asked to do; * takes the traffic
+//! asked APP                 prints each node's assignments; * marks the generation that takes the traffic
 //! events APP
 //! ```
 
@@ -52,7 +52,7 @@ use crate::rollout::{
 };
 
 const REPORT_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Most plans in a row that find something to do; with more, the plan goes in circles.
+/// Maximum number of consecutive plans with commands. More than that means that the planner is looping.
 const ROUNDS_MAX: usize = 20;
 
 struct Scenario {
@@ -64,7 +64,7 @@ struct Scenario {
 
 struct Node {
     up: bool,
-    /// Whether the leader has heard of the node since it leads.
+    /// Whether the current leader has received a report from the node.
     has_reported: bool,
     live_for: Duration,
     silent_for: Duration,
@@ -125,7 +125,7 @@ impl Scenario {
                     "promote" => RolloutAction::Promote { full: false },
                     "promote-in-full" => RolloutAction::Promote { full: true },
                     "abort" => RolloutAction::Abort,
-                    other => panic!("{other} is no word"),
+                    other => panic!("unknown rollout action: {other}"),
                 };
                 self.change(Change::Steer { app: app(name), if_version: None, steer }, out);
             }
@@ -137,7 +137,7 @@ impl Scenario {
                     "cordoned" => Availability::Cordoned,
                     "draining" => Availability::Draining,
                     "left" => Availability::Left,
-                    other => panic!("{other} is no availability"),
+                    other => panic!("unknown availability: {other}"),
                 };
                 self.change(Change::SetAvailability { node: self.node(name), availability }, out);
             }
@@ -162,7 +162,7 @@ impl Scenario {
                     match term.split_once('=').unwrap() {
                         ("connections", count) => node.connections = count.parse().unwrap(),
                         ("quiet", time) => node.quiet_for = humantime::parse_duration(time).unwrap(),
-                        (other, _) => panic!("{other} is no load"),
+                        (other, _) => panic!("unknown load setting: {other}"),
                     }
                 }
             }
@@ -181,7 +181,7 @@ impl Scenario {
                 let events = self.log.fleet.events.iter().filter(|event| event.app.as_ref() == Some(&name));
                 events.for_each(|event| writeln!(out, "{}", event.message).unwrap());
             }
-            _ => panic!("what is `{line}`?"),
+            _ => panic!("unknown command `{line}`"),
         }
     }
 
@@ -211,7 +211,7 @@ impl Scenario {
         for name in names {
             let Reply::Member { node } = self.log.apply(Change::AddMember { member: member(name) }).unwrap()
             else {
-                panic!("a member is answered")
+                panic!("expected a `Member` reply")
             };
             self.add(node);
         }
@@ -295,20 +295,20 @@ impl Scenario {
             "draining" => Readiness::Draining,
             "rejected" => Readiness::Rejected,
             "gone" => return drop(node.generations.remove(&key)),
-            other => panic!("{other} is no readiness"),
+            other => panic!("unknown readiness: {other}"),
         };
         let mut report = GenerationReport { detail: detail.to_owned(), ..report(fleet, &key, readiness) };
         for setting in settings {
             match setting.split_once('=') {
                 Some(("pins", pins)) => report.in_use = pins.parse().unwrap(),
                 Some(("digest", _)) => report.digest = [0; 32],
-                _ => panic!("what is `{setting}`?"),
+                _ => panic!("unknown setting `{setting}`"),
             }
         }
         node.generations.insert(key, Arc::new(report));
     }
 
-    /// Adds to what a generation did on a node.
+    /// Adds to the counters of a generation on a node.
     fn traffic(&mut self, name: &str, generation: &str, settings: &[&str]) {
         let (id, key) = (self.node(name), self.key(generation));
         let stats = self.nodes.get_mut(&id).unwrap().stats.entry(key).or_default();
@@ -328,7 +328,7 @@ impl Scenario {
                     stats.latency[0] -= count;
                     stats.latency[12] += count;
                 }
-                _ => panic!("what is `{setting}`?"),
+                _ => panic!("unknown setting `{setting}`"),
             }
         }
     }
@@ -350,7 +350,7 @@ impl Scenario {
             let id = self.node(name);
             let node = self.nodes.get_mut(&id).unwrap();
             (node.up, node.live_for) = (up, Duration::ZERO);
-            // The last report came a moment ago, but the node counts as down at once.
+            // Age the last report, so that the node counts as down immediately.
             node.silent_for = if up { Duration::ZERO } else { REPORT_TIMEOUT + Duration::from_millis(1) };
         }
     }
@@ -407,11 +407,7 @@ impl Scenario {
         for _ in 0..ROUNDS_MAX {
             let observed = self.observed();
             let planned = plan(&self.log.fleet, &observed, self.log.now);
-            assert_eq!(
-                planned,
-                plan(&self.log.fleet, &observed, self.log.now),
-                "the same input, another plan"
-            );
+            assert_eq!(planned, plan(&self.log.fleet, &observed, self.log.now), "plan is not deterministic");
             for command in &planned.commands {
                 let prefix = command.app().map_or(String::new(), |app| self.app_prefix(app));
                 writeln!(
@@ -441,10 +437,10 @@ impl Scenario {
                 let change = Change::Coordinate { term, transition };
                 self.log.fleet.check_supported(&change).unwrap();
                 self.log.apply(change.clone()).unwrap();
-                assert!(self.log.apply(change).is_err(), "a command did something twice");
+                assert!(self.log.apply(change).is_err(), "a repeated command was not rejected");
             }
         }
-        panic!("the plan goes in circles");
+        panic!("the planner did not converge");
     }
 
     fn format_transition(&self, command: &Transition) -> String {
@@ -519,7 +515,7 @@ impl Scenario {
     }
 }
 
-/// Tells a story anew. Lines that are not output stay as they are; output is what the plan says now.
+/// Replays a transcript. Returns it with the input lines unchanged and the output regenerated by the planner.
 fn replay(text: &str) -> String {
     let mut scenario = Scenario {
         log: TestLog::default(),
@@ -567,7 +563,7 @@ fn every_scenario_matches_its_transcript() {
         }
         scenarios += 1;
     }
-    assert!(scenarios >= 10, "only {scenarios} stories in {}", folder.display());
+    assert!(scenarios >= 10, "only {scenarios} transcripts in {}", folder.display());
 }
 
 fn assert_same_text(text: &str, actual: &str, path: &std::path::Path) {
@@ -575,6 +571,6 @@ fn assert_same_text(text: &str, actual: &str, path: &std::path::Path) {
     if text != actual {
         let at = differs.unwrap_or_else(|| text.lines().count().min(actual.lines().count()));
         let line = |prefix: &str| prefix.lines().nth(at).unwrap_or("(the end)").to_owned();
-        panic!("{}:{}: told `{}`, goes `{}`", path.display(), at + 1, line(text), line(actual));
+        panic!("{}:{}: expected `{}`, got `{}`", path.display(), at + 1, line(text), line(actual));
     }
 }

@@ -1,4 +1,4 @@
-//! Reasons why nothing happens now, for people who ask `rollout status`.
+//! The reasons why a rollout is waiting, as shown by `rollout status`.
 
 use std::{fmt, time::Duration};
 
@@ -16,51 +16,51 @@ pub(crate) struct WaitStatus {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum WaitReason {
     Down,
-    /// The node went down in mid-shift, and may have been taken down by what it took.
+    /// The node went down mid-shift, possibly because of the new generation.
     DownDuringShift {
         left: Duration,
     },
-    /// The leader is new and has not heard from the node yet.
+    /// The leader is new and has not received a report from the node yet.
     NoReportYet,
     Preparing {
         detail: String,
     },
-    /// The node compiled another spec than the fleet's.
+    /// The digest of the spec that the node compiled differs from the fleet's.
     SpecMismatch,
     /// All nodes must be ready before the first one shifts.
     OthersNotReady,
-    /// The node waits for its turn: the limit of nodes that shift at a time is reached.
+    /// The limit on nodes that shift at the same time has been reached.
     WaveFull,
     /// The canaries are not done yet.
     Canaries,
     /// The node has passed its bake, but others that move together with it have not.
     OthersBaking,
-    /// A user has to say that the rollout goes on.
+    /// The rollout needs a manual promotion to continue.
     Promotion,
-    /// The app waits for its turn: the limit of apps that shift at a time is reached.
+    /// The limit on apps that shift at the same time has been reached.
     ShiftLimit,
-    /// Another app must take a host over first; otherwise nobody would serve it in between.
+    /// Another app must take over a host first; otherwise no app would serve it in between.
     HostHandover {
         host: String,
         to: AppName,
     },
-    /// The fleet has ordered a certificate that the app cannot do without.
+    /// A certificate that the app needs has been ordered but not issued yet.
     Certificate {
         host: String,
         reason: String,
     },
-    /// The bake is over, and there were too few requests to judge by.
+    /// The bake time has elapsed, but the gate has too few requests for a verdict.
     Gate {
         sampled: u64,
         required: u64,
         left: Duration,
     },
-    /// The bake is over, and the requests that used to come have stopped.
+    /// The bake time has elapsed, and previously steady traffic has stopped.
     Silent {
         description: String,
         left: Duration,
     },
-    /// No other node serves the app well now.
+    /// No other node has a healthy replica of the app.
     LastReplica,
     /// The node was ready, and is not any more.
     NotReady {
@@ -74,7 +74,7 @@ pub(crate) enum WaitReason {
         required: Duration,
         percent: u8,
     },
-    /// The bake begins again when the generation does well on the node.
+    /// The generation is unhealthy on the node. The bake restarts when it recovers.
     Unhealthy {
         detail: String,
     },
@@ -90,7 +90,7 @@ pub(crate) enum WaitReason {
     Removing {
         in_use: u64,
     },
-    /// The node gives the app back as soon as another one serves it.
+    /// The node keeps the generation until its replacement serves the app.
     AwaitingReplacement,
     /// The node joins the rollout once the stable generation is healthy on it.
     StableFirst,
@@ -102,7 +102,7 @@ pub(crate) enum WaitReason {
 }
 
 impl WaitReason {
-    /// Whether the wait is for a user, for another app or for a certificate authority, and so may last as long as it likes.
+    /// Whether the rollout is waiting for a user, another app or a CA. The progress deadline does not apply to such waits.
     pub(super) fn is_external(&self) -> bool {
         matches!(self, Self::Promotion | Self::HostHandover { .. } | Self::Certificate { .. })
     }
@@ -131,13 +131,13 @@ impl fmt::Display for WaitStatusDisplay<'_> {
             WaitReason::Down => write!(f, "down; it gets generation {generation} when it returns"),
             WaitReason::DownDuringShift { left } => {
                 let left = ceil_seconds(*left);
-                write!(f, "went down while it took generation {generation}, {left} s are left to return")
+                write!(f, "went down while shifting to generation {generation}, {left} s left to recover")
             }
-            WaitReason::NoReportYet => write!(f, "not heard of yet by the new leader"),
+            WaitReason::NoReportYet => write!(f, "has not reported to the new leader yet"),
             WaitReason::Preparing { detail } => {
-                write!(f, "generation {generation} prepares{}", detail_suffix(detail))
+                write!(f, "preparing generation {generation}{}", detail_suffix(detail))
             }
-            WaitReason::SpecMismatch => write!(f, "generation {generation} was made from another spec"),
+            WaitReason::SpecMismatch => write!(f, "generation {generation} was built from a different spec"),
             WaitReason::OthersNotReady => {
                 write!(f, "generation {generation} ready, waiting for all nodes to be ready")
             }
@@ -149,7 +149,7 @@ impl fmt::Display for WaitStatusDisplay<'_> {
                 write!(f, "generation {generation} is not ready any more{}", detail_suffix(detail))
             }
             WaitReason::Shifting { detail } => {
-                write!(f, "generation {generation} asked to serve{}", detail_suffix(detail))
+                write!(f, "shifting traffic to generation {generation}{}", detail_suffix(detail))
             }
             WaitReason::Baking { left, required, percent } => {
                 let (left, required) = (ceil_seconds(*left), ceil_seconds(*required));
@@ -158,13 +158,13 @@ impl fmt::Display for WaitStatusDisplay<'_> {
             }
             WaitReason::Canaries => write!(f, "generation {generation} ready, waiting for the canaries"),
             WaitReason::OthersBaking => {
-                write!(f, "generation {generation} did well, waiting for the nodes beside it")
+                write!(f, "generation {generation} passed its bake, waiting for other nodes")
             }
             WaitReason::Promotion => {
                 write!(f, "generation {generation} waits to be promoted: `flotilla rollout promote`")
             }
             WaitReason::ShiftLimit => {
-                write!(f, "generation {generation} ready, waiting until fewer apps shift")
+                write!(f, "generation {generation} ready, waiting for other apps' rollouts")
             }
             WaitReason::HostHandover { host, to } => {
                 write!(f, "generation {generation} ready, waiting until app `{to}` serves the host `{host}`")
@@ -174,31 +174,35 @@ impl fmt::Display for WaitStatusDisplay<'_> {
             }
             WaitReason::Gate { sampled, required, left } => {
                 let left = ceil_seconds(*left);
-                write!(f, "gate: {sampled} of {required} requests sampled, for {left} s more at most")
+                write!(f, "gate: {sampled} of {required} requests sampled, waiting up to {left} s more")
             }
             WaitReason::Silent { description, left } => {
-                write!(f, "gate: {description}; it goes back in {} s if that lasts", ceil_seconds(*left))
+                write!(
+                    f,
+                    "gate: {description}; the rollout fails in {} s if this continues",
+                    ceil_seconds(*left)
+                )
             }
             WaitReason::Unhealthy { detail } => {
                 write!(
                     f,
-                    "generation {generation} serves, and its bake begins again{}",
+                    "generation {generation} is unhealthy, restarting its bake{}",
                     detail_suffix(detail)
                 )
             }
             WaitReason::RollingBack { detail } => {
-                write!(f, "generation {generation} asked to serve again{}", detail_suffix(detail))
+                write!(f, "rolling back to generation {generation}{}", detail_suffix(detail))
             }
             WaitReason::Draining { in_use, left } => {
                 let left = ceil_seconds(*left);
-                write!(f, "generation {generation} drains, {in_use} in use, for {left} s at most")
+                write!(f, "draining generation {generation}, {in_use} in use, up to {left} s left")
             }
             WaitReason::StillServing => {
-                write!(f, "generation {generation} serves until its successor does")
+                write!(f, "generation {generation} keeps serving until its successor takes over")
             }
-            WaitReason::Removing { in_use } => write!(f, "generation {generation} goes, {in_use} in use"),
+            WaitReason::Removing { in_use } => write!(f, "removing generation {generation}, {in_use} in use"),
             WaitReason::AwaitingReplacement => {
-                write!(f, "gives generation {generation} back once another node serves the app")
+                write!(f, "keeps generation {generation} until another node serves the app")
             }
             WaitReason::StableFirst => {
                 write!(f, "prepares generation {generation} once the stable version is healthy on it")
@@ -207,7 +211,7 @@ impl fmt::Display for WaitStatusDisplay<'_> {
                 f,
                 "cannot get generation {generation} during the rollout until all members run 0.3 or later"
             ),
-            WaitReason::NoCapacity { reason } => write!(f, "no room for generation {generation}: {reason}"),
+            WaitReason::NoCapacity { reason } => write!(f, "cannot place generation {generation}: {reason}"),
         }
     }
 }
@@ -216,7 +220,7 @@ fn detail_suffix(detail: &str) -> String {
     if detail.is_empty() { String::new() } else { format!(": {detail}") }
 }
 
-/// Whole seconds, rounded up: nothing that is waited for has 0 s left.
+/// Converts to whole seconds, rounded up, so that a pending wait never shows 0 s left.
 pub(super) fn ceil_seconds(duration: Duration) -> u64 {
     duration.as_secs() + u64::from(duration.subsec_nanos() > 0)
 }

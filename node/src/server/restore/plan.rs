@@ -1,8 +1,8 @@
-//! Plans how the apps and balancers of a backup come back. No I/O: two fleets in, changes out.
+//! Plans the restore of the apps and balancers of a backup. No I/O: takes two fleet states and returns changes.
 //!
-//! The plan finds out what would happen by doing it on a copy. Members, their ids and what the fleet has made since
-//! are left alone, so a backup of another cluster can be used, and so can a cluster that has only one node yet: what
-//! cannot come back now is named, and comes back when the same is asked again later.
+//! The planner applies its changes to a copy of the fleet state to find their outcome. Members, their ids and objects
+//! created since the backup are left unchanged, so a backup can be restored into another cluster, even one that has
+//! only one node so far. Items that cannot be restored yet are reported, and repeating the restore later picks them up.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,7 +23,7 @@ mod ports;
 mod teams;
 mod users;
 
-/// Approximate size of a change in bytes, so that it fits into one log entry.
+/// Approximate maximum size of a change in bytes, so that it fits into one log entry.
 const CHANGE_BYTES: usize = 512 << 10;
 
 #[derive(Debug, Default)]
@@ -32,38 +32,38 @@ pub(super) struct Plan {
     pub(super) changes: Vec<Change>,
     pub(super) apps: Vec<AppChanged>,
     pub(super) balancers: Vec<String>,
-    /// The teams, secrets, certificates and settings of authorities that come back, in words.
+    /// Descriptions of the restored teams, secrets, certificates and CA settings.
     pub(super) keys: Vec<String>,
     /// The restored users, each with its role.
     pub(super) users: Vec<String>,
-    /// The restored scales and target overrides, in words.
+    /// Descriptions of the restored manual scales and target overrides.
     pub(super) overrides: Vec<String>,
-    /// What is not restored now, and may be when the restore is repeated.
+    /// Items that cannot be restored now, but may be when the restore is repeated.
     pub(super) missing: Vec<RestoreIssue>,
     /// Differences from the backup that repeating the restore does not remove.
     pub(super) warnings: Vec<RestoreIssue>,
     /// Whether something is left out because the data key of the backup is not available.
     pub(super) has_undecrypted: bool,
-    /// Apps that only the fleet has, which are left alone.
+    /// Apps that exist in the fleet but not in the backup. They are left unchanged.
     pub(super) kept: Vec<AppName>,
 }
 
-/// Something that does not come back, and the reason.
+/// An item that is not restored as it was in the backup, and the reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct RestoreIssue {
     pub(super) item: String,
     pub(super) reason: String,
 }
 
-/// The version of an app that a backup brings back.
+/// The version of an app that is restored from a backup.
 pub(super) struct RestoredVersion<'a> {
     pub(super) spec: &'a Arc<AppSpec>,
     pub(super) number: u64,
     pub(super) history: Vec<HistoryEntry>,
 }
 
-/// Finds the version that served, because it is known to work: a newer one that failed, or had not got there yet,
-/// counts as a past version.
+/// Selects the version that was serving, because it is known to work. A newer version that failed or was still rolling
+/// out becomes a history entry.
 pub(super) fn version_of<'a>(backup: &'a Fleet, app: &'a App) -> RestoredVersion<'a> {
     let served = app.serving.and_then(|serving| backup.generation(&app.spec.name, serving).ok());
     let newest_served = served.is_none_or(|served| served.spec == app.spec);
@@ -87,7 +87,7 @@ pub(super) struct Clocks {
     pub(super) wall: Timestamp,
 }
 
-/// Plans a restore. `place` chooses the nodes for an app, given the preferred ones, or says why there are none.
+/// Plans a restore. `place` chooses the nodes for an app, given the preferred ones, or returns why there are none.
 pub(super) fn plan(
     fleet: &Fleet,
     backup: &Fleet,
@@ -111,7 +111,7 @@ pub(super) fn plan(
     planner.plan
 }
 
-/// Whether apps can get their past versions back. Members of an older version would stop at the command for that.
+/// Whether the version history of apps can be restored. Members older than 0.2 would halt on that command.
 pub(super) fn supports_history(fleet: &Fleet) -> bool {
     fleet.supported_schema_version() >= SchemaVersion::V0_2
 }
@@ -139,7 +139,7 @@ impl RestorePlanner<'_> {
                 self.restore_overrides(app);
                 continue;
             }
-            // A fleet that knows the app knows its past better.
+            // If the app already exists, keep its current history.
             if self.fleet.apps.contains_key(&spec.name) {
                 history.clear();
             }
@@ -165,8 +165,8 @@ impl RestorePlanner<'_> {
         members.filter(|node| self.fleet.members[node].availability == Availability::Active).collect()
     }
 
-    /// Restores many apps at once, and one by one where that is refused. An app that is refused because another one
-    /// has its port or host name gets it once that one is as it was.
+    /// Restores apps in batches, and one by one if a batch is rejected. Rejected apps are retried, because restoring
+    /// another app may free the port or host name that they need.
     fn restore(&mut self, mut pending: Vec<RestoreApp>) {
         loop {
             let (count, mut rejected) = (pending.len(), Vec::new());
@@ -202,7 +202,7 @@ impl RestorePlanner<'_> {
             false => Change::ApplyApps { apps: apps.into_iter().map(|app| app.apply).collect() },
         };
         if let Reply::Apps { apps } = self.attempt(change.in_team(team.as_deref(), self.fleet.index))? {
-            // Right behind the apps, so that a drained target is drained before they take traffic.
+            // Restore overrides right after the apps, so that a drained target is drained before they take traffic.
             for changed in &apps {
                 self.restore_overrides(&self.backup.apps[&changed.app]);
             }
@@ -342,8 +342,7 @@ fn split_into_batches(apps: Vec<RestoreApp>) -> Vec<Vec<RestoreApp>> {
     changes
 }
 
-/// What the fleet says about an app that serves this spec already, with nothing newer on its way; `None` for any
-/// other.
+/// Returns an `Unchanged` result if the app already serves this spec and has no rollout in progress; otherwise `None`.
 fn already_serving(fleet: &Fleet, spec: &AppSpec) -> Option<AppChanged> {
     let app = fleet.apps.get(&spec.name).filter(|app| !app.deleted)?;
     let serving = app.serving.filter(|serving| {

@@ -1,4 +1,4 @@
-//! External load balancers as protobuf.
+//! Protobuf encoding of external load balancers.
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ pub(in crate::codec) fn write_balancer(name: &str, balancer: &Balancer) -> wire:
 }
 
 pub(in crate::codec) fn read_balancer(wire: wire::Balancer) -> Result<(String, Balancer), DecodeError> {
-    let kind = match required(wire.kind, "the kind of a balancer")? {
+    let kind = match required(wire.kind, "unknown balancer kind")? {
         wire::BalancerKind::Haproxy(haproxy) => BalancerKind::Haproxy(Haproxy {
             address: haproxy.address,
             node: haproxy.node.map(NodeId),

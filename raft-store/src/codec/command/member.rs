@@ -1,4 +1,4 @@
-//! Members and their drains as protobuf.
+//! Protobuf encoding of cluster members and their drain state.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ pub(in crate::codec) fn read_voter_preference(preference: i32) -> Result<VoterPr
         Ok(wire::Ballot::Open) => Ok(VoterPreference::Open),
         Ok(wire::Ballot::Preferred) => Ok(VoterPreference::Preferred),
         Ok(wire::Ballot::Never) => Ok(VoterPreference::Never),
-        Err(_) => required(None, "who decides about a vote"),
+        Err(_) => required(None, "unknown voter preference"),
     }
 }
 
@@ -92,7 +92,7 @@ impl TryFrom<wire::ReplaceMember> for ReplaceMember {
     fn try_from(change: wire::ReplaceMember) -> Result<Self, DecodeError> {
         Ok(Self {
             former: NodeId(change.former),
-            member: required(change.member, "a member")?.try_into()?,
+            member: required(change.member, "missing member")?.try_into()?,
             key: change.key.as_deref().map(read_json).transpose()?,
             invitation: change.invitation,
             diverged_store: change.diverged_store,
@@ -117,7 +117,7 @@ pub(super) fn read_availability(number: i32) -> Result<Availability, DecodeError
         Ok(wire::Availability::Cordoned) => Ok(Availability::Cordoned),
         Ok(wire::Availability::Draining) => Ok(Availability::Draining),
         Ok(wire::Availability::Left) => Ok(Availability::Left),
-        Ok(wire::Availability::Unknown) | Err(_) => required(None, "the availability of a member"),
+        Ok(wire::Availability::Unknown) | Err(_) => required(None, "unknown member availability"),
     }
 }
 
@@ -151,7 +151,7 @@ pub(super) fn read_drain_phase(number: i32) -> Result<DrainPhase, DecodeError> {
         Ok(wire::DrainPhase::Draining) => Ok(DrainPhase::Draining),
         Ok(wire::DrainPhase::Empty) => Ok(DrainPhase::Empty),
         Ok(wire::DrainPhase::Cut) => Ok(DrainPhase::Cut),
-        Ok(wire::DrainPhase::Unknown) | Err(_) => required(None, "the phase of a drain"),
+        Ok(wire::DrainPhase::Unknown) | Err(_) => required(None, "unknown drain phase"),
     }
 }
 
@@ -170,6 +170,6 @@ pub(super) fn read_liveness(number: i32) -> Result<Presence, DecodeError> {
         Ok(wire::Presence::Up) => Ok(Presence::Up),
         Ok(wire::Presence::Down) => Ok(Presence::Down),
         Ok(wire::Presence::Stopped) => Ok(Presence::Stopped),
-        Ok(wire::Presence::Unknown) | Err(_) => required(None, "whether a node is there"),
+        Ok(wire::Presence::Unknown) | Err(_) => required(None, "unknown node liveness state"),
     }
 }

@@ -1,4 +1,4 @@
-//! Changes of modules as protobuf.
+//! Protobuf encoding of changes to WebAssembly modules.
 
 use flotilla_spec::ModuleDigest;
 
@@ -21,9 +21,9 @@ pub(super) fn write(digest: &ModuleDigest, change: &ModuleChange) -> wire::Modul
 }
 
 pub(super) fn read(wire: wire::Module) -> Result<Change, DecodeError> {
-    let change = match required(wire.change, "a change of a module")? {
+    let change = match required(wire.change, "unknown module change")? {
         wire::ModuleChange::Add(wire::AddPart { size, offset, part }) => {
-            ModuleChange::Add { size, offset, part: read_part(required(part, "a part of a module")?) }
+            ModuleChange::Add { size, offset, part: read_part(required(part, "missing module part")?) }
         }
         wire::ModuleChange::Complete(begun) => ModuleChange::Complete { begun },
         wire::ModuleChange::Hold(_) => ModuleChange::Hold,

@@ -1,4 +1,4 @@
-//! What the coordinator decides, and what a user tells a rollout, as protobuf.
+//! Protobuf encoding of the coordinator's transitions and of users' rollout actions.
 
 use super::{member::read_drain_phase, member::read_liveness, wire};
 use crate::codec::{DecodeError, corrupt, read_app_name, read_port, required};
@@ -21,15 +21,15 @@ pub(in crate::codec) fn read_desired(number: i32) -> Result<Desired, DecodeError
         Ok(wire::Desired::Serve) => Ok(Desired::Serve),
         Ok(wire::Desired::Drain) => Ok(Desired::Drain),
         Ok(wire::Desired::Remove) => Ok(Desired::Remove),
-        Ok(wire::Desired::Unknown) | Err(_) => required(None, "what a node is asked to do"),
+        Ok(wire::Desired::Unknown) | Err(_) => required(None, "unknown desired state"),
     }
 }
 
-/// Encodes a transition. App and generation stay empty in one that is not about them.
+/// Encodes a transition. The app and generation fields stay empty if the transition has none.
 pub(super) fn write_transition(term: u64, transition: &Transition) -> wire::Coordinate {
     use wire::Transition as Wire;
     let empty = wire::Empty {};
-    // Not every transition is about an app, or about a generation of it.
+    // Some transitions refer to no app, or to no generation.
     let no_generation = GenerationId(0);
     let (app, generation, transition) = match transition {
         Transition::Note { app, node, message } => {
@@ -95,9 +95,9 @@ pub(super) fn write_transition(term: u64, transition: &Transition) -> wire::Coor
 
 pub(super) fn read_transition(coordinate: wire::Coordinate) -> Result<Transition, DecodeError> {
     let generation = GenerationId(coordinate.generation);
-    // A transition about a node has no app and does not look at this result.
+    // Node transitions have no app, so they ignore this result.
     let app = read_app_name(&coordinate.app);
-    Ok(match required(coordinate.transition, "a transition")? {
+    Ok(match required(coordinate.transition, "unknown transition")? {
         wire::Transition::Advance(advance) => {
             let steps = advance.steps.into_iter().map(read_node_step).collect::<Result<_, _>>()?;
             Transition::Advance { app: app?, generation, steps, why: advance.why }
@@ -156,7 +156,7 @@ pub(in crate::codec) fn write_node_step(node: NodeId, step: &Step) -> wire::Node
 }
 
 pub(in crate::codec) fn read_node_step(step: wire::NodeStep) -> Result<(NodeId, Step), DecodeError> {
-    let decoded = match required(step.step, "a step")? {
+    let decoded = match required(step.step, "unknown rollout step")? {
         wire::Step::Preparing(since) => Step::Preparing { since: Timestamp(since) },
         wire::Step::Ready(_) => Step::Ready,
         wire::Step::Shifting(wire::Share { since, percent: number }) => {
@@ -176,7 +176,7 @@ pub(super) fn write_share(since: Timestamp, percent: u8) -> wire::Share {
 }
 
 pub(in crate::codec) fn read_percent(number: u32) -> Result<u8, DecodeError> {
-    u8::try_from(number).map_err(|_| corrupt(&format!("{number} is no share")))
+    u8::try_from(number).map_err(|_| corrupt(&format!("invalid traffic percentage {number}")))
 }
 
 pub(super) fn write_rollout_action(action: RolloutAction) -> wire::Word {
@@ -196,6 +196,6 @@ pub(super) fn read_rollout_action(number: i32) -> Result<RolloutAction, DecodeEr
         Ok(wire::Word::Promote) => Ok(RolloutAction::Promote { full: false }),
         Ok(wire::Word::PromoteInFull) => Ok(RolloutAction::Promote { full: true }),
         Ok(wire::Word::Abort) => Ok(RolloutAction::Abort),
-        Ok(wire::Word::Unknown) | Err(_) => required(None, "what a user tells a rollout"),
+        Ok(wire::Word::Unknown) | Err(_) => required(None, "unknown rollout action"),
     }
 }

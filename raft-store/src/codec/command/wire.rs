@@ -1,4 +1,4 @@
-//! The messages of the log.
+//! Protobuf messages of the commands in the Raft log.
 
 use std::collections::BTreeMap;
 
@@ -66,14 +66,14 @@ pub(crate) enum Change {
     FoundCluster(FoundCluster),
     #[prost(message, tag = "41")]
     AdmitMember(AdmitMember),
-    /// The change as JSON.
+    /// A `TrustChange` as JSON.
     #[prost(bytes = "vec", tag = "42")]
     Trust(Vec<u8>),
     #[prost(message, tag = "44")]
     ReplaceMember(ReplaceMember),
     #[prost(message, tag = "45")]
     ClearAlarms(ClearAlarms),
-    /// The change as JSON.
+    /// A `TeamChange` as JSON.
     #[prost(bytes = "vec", tag = "46")]
     Team(Vec<u8>),
     #[prost(message, tag = "47")]
@@ -86,7 +86,7 @@ pub(crate) enum Change {
     SetBallot(SetBallot),
     #[prost(message, tag = "43")]
     By(Box<By>),
-    /// The change as JSON.
+    /// A `CertificateChange` as JSON.
     #[prost(bytes = "vec", tag = "130")]
     Certificate(Vec<u8>),
     #[prost(message, tag = "120")]
@@ -107,7 +107,7 @@ pub(crate) struct Module {
     pub(crate) change: Option<ModuleChange>,
 }
 
-/// The numbers are the log indexes at which a module began.
+/// A change to a WebAssembly module. Each `u64` is the log index at which the module's upload started.
 #[derive(Clone, PartialEq, Oneof)]
 pub(crate) enum ModuleChange {
     #[prost(message, tag = "2")]
@@ -160,7 +160,7 @@ pub(crate) struct InTeam {
     pub(crate) team: String,
     #[prost(uint64, tag = "2")]
     pub(crate) authorized_at: u64,
-    /// One of the changes that can be made in a team.
+    /// The wrapped change. Only changes that can be scoped to a team are decoded.
     #[prost(oneof = "Change", tags = "7, 9, 42, 60, 130")]
     pub(crate) change: Option<Change>,
 }
@@ -180,7 +180,7 @@ pub(crate) struct By {
 pub(crate) struct FoundCluster {
     #[prost(message, optional, tag = "1")]
     pub(crate) cluster: Option<InitCluster>,
-    /// The keys and users of the cluster as JSON.
+    /// The cluster's keys and users as JSON.
     #[prost(bytes = "vec", tag = "2")]
     pub(crate) trust: Vec<u8>,
 }
@@ -189,7 +189,7 @@ pub(crate) struct FoundCluster {
 pub(crate) struct AdmitMember {
     #[prost(message, optional, tag = "1")]
     pub(crate) member: Option<Member>,
-    /// The keys of the node as JSON.
+    /// The node's keys as JSON.
     #[prost(bytes = "vec", tag = "2")]
     pub(crate) key: Vec<u8>,
     #[prost(string, optional, tag = "3")]
@@ -202,7 +202,7 @@ pub(crate) struct ReplaceMember {
     pub(crate) former: u64,
     #[prost(message, optional, tag = "2")]
     pub(crate) member: Option<Member>,
-    /// The keys of the node as JSON; absent in an open cluster.
+    /// The node's keys as JSON; absent in a cluster without mTLS.
     #[prost(bytes = "vec", optional, tag = "3")]
     pub(crate) key: Option<Vec<u8>>,
     #[prost(string, optional, tag = "4")]
@@ -336,7 +336,7 @@ pub(crate) struct DrainNode {
 pub(crate) struct ScaleApp {
     #[prost(string, tag = "1")]
     pub(crate) app: String,
-    /// Number of replicas; 0 means on all nodes, absent means as the spec says.
+    /// Replica count; 0 means all nodes, and absent means the count in the spec.
     #[prost(uint32, optional, tag = "2")]
     pub(crate) replicas: Option<u32>,
     #[prost(uint64, optional, tag = "3")]
@@ -498,8 +498,8 @@ pub(crate) struct TakeControl {
     pub(crate) term: u64,
     #[prost(uint64, tag = "2")]
     pub(crate) node: u64,
-    /// Written at every `level`: a version that skips this field, as after a downgrade, tells people the times of
-    /// the fleet's clock, and nothing else comes of it.
+    /// Offset from the cluster's monotonic clock to wall-clock time, in milliseconds. Written at every schema version:
+    /// a binary that skips this field (after a downgrade, for example) only shows users timestamps without the offset.
     #[prost(sint64, tag = "70")]
     pub(crate) day_offset_ms: i64,
 }

@@ -1,4 +1,4 @@
-//! Golden bytes: what one version has written, every later one must read.
+//! Golden tests: every later version must be able to decode what an earlier one wrote.
 
 use flotilla_spec::AppName;
 

@@ -77,7 +77,7 @@ fn unsynced_writes_never_overwrite_the_last_synced_record() {
         let torn = ["n.a", "n.b"][slots.write_slot];
         slots.put(&number(10 * round + 3)).unwrap();
         assert_eq!(read(dir.path()).unwrap(), 10 * round + 3);
-        // The changed byte stands for a power cut while the unsynced slot was being written.
+        // The flipped bit simulates a torn write: a power failure while the unsynced slot was being written.
         let original = std::fs::read(dir.path().join(torn)).unwrap();
         flip(&dir.path().join(torn), 25);
         assert_eq!(read(dir.path()).unwrap(), 10 * round + 2);

@@ -1,7 +1,8 @@
-//! The modules of what a node served last, each in a file of its own: they are large, and what is served changes often.
+//! The WebAssembly modules of the last known good state. Each has its own file, because modules are large and the rest
+//! of the state changes often.
 //!
 //! ```text
-//! served.modules/DIGEST:  parts of the code | SHA-256 of them
+//! served.modules/DIGEST:  encoded module parts | SHA-256 of the preceding bytes
 //! ```
 
 use std::{
@@ -24,7 +25,7 @@ const DIGEST_BYTES: usize = 32;
 #[derive(Debug)]
 pub(super) struct ModuleFiles {
     dir: PathBuf,
-    /// What each of the two records names. A file stays as long as one of them does.
+    /// The modules that each of the two state files references. A module file is kept while either references it.
     referenced: [BTreeSet<ModuleDigest>; 2],
 }
 
@@ -33,12 +34,12 @@ impl ModuleFiles {
         Self { dir: dir.join("served.modules"), referenced: Default::default() }
     }
 
-    /// Takes note of what the record in `slot` names.
+    /// Records which modules the state file in `slot` references.
     pub(super) fn set_referenced(&mut self, slot: usize, fleet: &Fleet) {
         self.referenced[slot] = fleet.modules.keys().copied().collect();
     }
 
-    /// Gives the fleet the code of its modules. One whose file is missing or damaged is taken away.
+    /// Loads the code of each module into `fleet`. A module whose file is missing or corrupt is removed from `fleet`.
     pub(super) fn load(&mut self, fleet: &mut Fleet) {
         let modules = std::mem::take(&mut fleet.modules);
         for (digest, mut module) in modules {
@@ -48,8 +49,8 @@ impl ModuleFiles {
                     fleet.modules.insert(digest, module);
                 }
                 Err(error) => {
-                    tracing::warn!(module = %digest, %error, "a module that was served cannot be read");
-                    // The next record that names the module writes its file again.
+                    tracing::warn!(module = %digest, %error, "failed to read cached WebAssembly module");
+                    // The file is rewritten by the next record that references the module.
                     for referenced in &mut self.referenced {
                         referenced.remove(&digest);
                     }
@@ -58,7 +59,7 @@ impl ModuleFiles {
         }
     }
 
-    /// Writes the code that is not there yet, and returns the fleet without it. Durable when it returns.
+    /// Writes and syncs the modules that are not on disk yet, and returns a copy of `fleet` without module code.
     pub(super) fn store(&self, fleet: &Fleet) -> io::Result<Fleet> {
         let mut without_code = fleet.clone();
         if fleet.modules.is_empty() {
@@ -83,7 +84,7 @@ impl ModuleFiles {
         Ok(without_code)
     }
 
-    /// Removes what neither record names.
+    /// Deletes the module files that neither state file references.
     pub(super) fn remove_unreferenced(&self) {
         let Ok(entries) = fs::read_dir(&self.dir) else { return };
         let referenced: BTreeSet<PathBuf> =
@@ -92,7 +93,7 @@ impl ModuleFiles {
             entries.filter_map(|entry| Some(entry.ok()?.path())).filter(|path| !referenced.contains(path))
         {
             if let Err(error) = fs::remove_file(&path) {
-                tracing::debug!(path = %path.display(), %error, "a module that nobody needs stays");
+                tracing::debug!(path = %path.display(), %error, "failed to remove unused module file");
             }
         }
     }

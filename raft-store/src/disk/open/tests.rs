@@ -41,9 +41,9 @@ fn a_store_with_all_acknowledged_entries_is_valid() {
     for (what, scan, mark, committed, snapshot_index) in [
         ("new", scan(None, 0..0), None, None, None),
         ("entries", scan(None, 0..10), Some(9), Some(9), None),
-        ("more than the mark knows of", scan(None, 0..10), Some(5), Some(4), None),
+        ("log ahead of the mark", scan(None, 0..10), Some(5), Some(4), None),
         ("purged to its end", scan(Some(9), 0..0), Some(9), Some(9), Some(9)),
-        ("purged behind its snapshot", scan(Some(4), 5..10), Some(9), Some(9), Some(7)),
+        ("purged below the snapshot index", scan(Some(4), 5..10), Some(9), Some(9), Some(7)),
         ("installed, not yet purged", scan(None, 0..10), Some(99), Some(9), Some(99)),
         ("installed into an empty log", scan(None, 0..0), Some(99), None, Some(99)),
     ] {
@@ -55,14 +55,14 @@ fn a_store_with_all_acknowledged_entries_is_valid() {
 fn a_store_that_lacks_acknowledged_entries_is_lost() {
     let foreign_log = LogScan { owner: Some(b"c/8".to_vec()), ..LogScan::default() };
     for (scan, mark, committed, snapshot_index, expected) in [
-        (LogScan::default(), None, None, None, "its log came back empty"),
-        (foreign_log, None, None, None, "its log is that of c/8"),
-        (scan(None, 0..0), Some(0), None, None, "its log came back empty though it had reached entry 0"),
+        (LogScan::default(), None, None, None, "its log is empty"),
+        (foreign_log, None, None, None, "its log belongs to c/8"),
+        (scan(None, 0..0), Some(0), None, None, "its log is empty though it had reached entry 0"),
         (scan(None, 0..9), Some(9), None, None, "its log ends at entry 8 though it had reached 9"),
         (scan(Some(8), 0..0), Some(9), None, Some(8), "its log ends at entry 8 though it had reached 9"),
-        (scan(None, 0..9), None, Some(9), None, "its log does not have the committed entry 9"),
-        (scan(None, 1..9), None, None, None, "its log begins with entry 1 and not with 0"),
-        (scan(Some(3), 5..9), None, None, Some(3), "its log begins with entry 5 and not with 4"),
+        (scan(None, 0..9), None, Some(9), None, "its log is missing committed entry 9"),
+        (scan(None, 1..9), None, None, None, "its log starts at entry 1 instead of 0"),
+        (scan(Some(3), 5..9), None, None, Some(3), "its log starts at entry 5 instead of 4"),
         (scan(Some(4), 5..9), None, None, None, "entries up to 4 were purged and no good snapshot has them"),
         (
             scan(Some(4), 5..9),

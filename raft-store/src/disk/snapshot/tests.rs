@@ -56,14 +56,14 @@ fn the_two_newest_are_retained_and_a_late_older_one_is_discarded() {
 fn the_purge_limit_preserves_a_fallback_for_the_newest_snapshot() {
     for (what, next_indexes, deleted, last, expected) in [
         ("no snapshot", &[][..], None, Some(50), 0),
-        ("the whole log is the other way", &[40], None, Some(50), 0),
+        ("the complete log is the fallback", &[40], None, Some(50), 0),
         ("two snapshots", &[20, 40], None, Some(50), 20),
         ("two snapshots, purged before", &[20, 40], Some(19), Some(50), 20),
-        ("the log does not lead from the older one", &[20, 40], Some(30), Some(50), 40),
+        ("gap between the older snapshot and the log", &[20, 40], Some(30), Some(50), 40),
         ("installed: the log ends before it", &[100], None, Some(50), 100),
         ("installed into an empty log", &[100], None, None, 100),
         ("installed, crashed before the older was removed", &[20, 100], None, Some(50), 100),
-        ("a single one and a purged log", &[40], Some(39), Some(50), 40),
+        ("one snapshot and a purged log", &[40], Some(39), Some(50), 40),
     ] {
         assert_eq!(purge_limit(next_indexes, deleted, last), expected, "{what}");
     }

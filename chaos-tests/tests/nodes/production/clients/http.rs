@@ -56,7 +56,7 @@ enum Sender {
     H3(h3::client::SendRequest<h3_quinn::OpenStreams, Bytes>),
 }
 
-/// A whole response, with its trailers among the headers; `None` if the server has not processed the request.
+/// A complete response, with its trailers merged into the headers; `None` if the server has not processed the request.
 type Attempt = anyhow::Result<Option<Response<Bytes>>>;
 
 impl<'a> Http<'a> {
@@ -104,7 +104,7 @@ impl<'a> Http<'a> {
                 return Ok(response);
             }
         }
-        bail!("three connections in a row closed before they took the request for {path}")
+        bail!("three connections in a row closed before the request for {path} was processed")
     }
 
     async fn connect(&mut self) -> anyhow::Result<Sender> {

@@ -28,7 +28,7 @@ const STANDBY: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 8);
 /// The number of requests, messages or body chunks in a background session.
 const ROUNDS: usize = 7;
 
-/// What clients are given once, after the setup. No step may make them need anything else.
+/// The credentials that clients get once, after the setup. They must remain sufficient through every step.
 pub(in crate::production) struct Credentials {
     /// The public CA, the ACME root and the fleet's internal CA.
     pub(in crate::production) roots: Arc<rustls::RootCertStore>,
@@ -51,7 +51,7 @@ pub(in crate::production) struct Session {
     pub(super) has_client_certificate: bool,
     /// The number of requests, queries and messages that were started.
     pub(in crate::production) sent: u64,
-    /// The source port of the latest connection, by which the balancer's records name it.
+    /// The transport and source port of the latest connection, which identify it in the balancer's records.
     pub(in crate::production) source: (Transport, u16),
     /// The certificate that the server presented.
     pub(in crate::production) certificate: Option<CertificateDer<'static>>,
@@ -107,7 +107,7 @@ impl Session {
         }
     }
 
-    /// Source ports are used in turn, so that one names a single connection for a long time.
+    /// Allocates source ports round robin, so that a port identifies a single connection for a long time.
     fn next_port(&mut self, transport: Transport) -> u16 {
         static CONNECTIONS: AtomicU32 = AtomicU32::new(0);
         let port = u16::try_from(10_000 + CONNECTIONS.fetch_add(1, Ordering::Relaxed) % 50_000).unwrap();
@@ -152,7 +152,7 @@ impl Session {
             false => builder.with_no_client_auth(),
         };
         config.alpn_protocols = vec![alpn.into()];
-        // A resumed session would show the certificate of an earlier handshake.
+        // A resumed session would report the certificate of an earlier handshake.
         config.resumption = Resumption::disabled();
         Ok(config)
     }

@@ -182,7 +182,7 @@ fn basic((user, password): (&str, &str)) -> String {
 fn expect_page(session: &mut Session, response: &Response<Bytes>, app: &str, path: &str) -> Result<()> {
     expect_body(response, 200, targets::page(app, path).as_bytes())?;
     session.version = Some(response.headers().get("x-version").context("no x-version")?.to_str()?.parse()?);
-    // Behind a PROXY header the list may go on with the balancer's address.
+    // After a PROXY header, the balancer's address may follow the client's in the list.
     let forwarded = response.headers().get("x-forwarded-for").context("no x-forwarded-for")?.to_str()?;
     let client = session.client_address().to_string();
     ensure!(

@@ -49,7 +49,7 @@ pub(in crate::production) async fn converge(
     placement
 }
 
-/// Whether a node is expected to take traffic.
+/// Whether a node is expected to serve traffic.
 pub(super) fn should_serve(node: &Machine) -> bool {
     match node.state {
         State::Up | State::BadDisk => true,
@@ -105,7 +105,7 @@ async fn no_quorum(nodes: &[Machine]) -> Result<()> {
     Ok(())
 }
 
-/// Every app must be assigned to all nodes that take traffic, except `reports`, which needs two.
+/// Every app must be assigned to all nodes that serve traffic, except `reports`, which needs two.
 async fn app_ports(nodes: &[Machine]) -> Result<Placement> {
     let ports = json("app ports").await?;
     let mut placement = Placement::new();
@@ -145,7 +145,7 @@ async fn readyz(nodes: &[Machine], placement: &Placement) -> Result<()> {
     Ok(())
 }
 
-/// Reads HAProxy and nftables themselves.
+/// Compares the expected nodes with the live state of HAProxy and nftables.
 async fn balancer_state(nodes: &[Machine], balancer: &Balancer, placement: &Placement) -> Result<()> {
     for (backend, found) in balancer.tcp_nodes().await {
         let wanted = serving_nodes(nodes, placement, backend.trim_end_matches("-80"));

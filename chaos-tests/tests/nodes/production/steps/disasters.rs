@@ -1,4 +1,4 @@
-//! The loss of a majority, and of all nodes.
+//! Recovery from the loss of a majority of the nodes, and of all nodes.
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use crate::production::{
     site::WORK,
 };
 
-/// Two nodes die. The third recovers the cluster, and they return: one with its old disk, one with an empty one.
+/// Kills two nodes. The third recovers the cluster, and they rejoin: one with its old disk, one with an empty one.
 pub(super) async fn recover(deployment: &mut Deployment) {
     let survivor = deployment.choose(Role::Follower).await;
     let [with_disk, without_disk] = [1, 2].map(|offset| (survivor + offset) % 3);
@@ -23,7 +23,7 @@ pub(super) async fn recover(deployment: &mut Deployment) {
     deployment.start_empty_node(without_disk).await;
 }
 
-/// All disks are lost. The backup and the recovery key bring back the same certificates, secrets and ports.
+/// All disks are lost. The backup and the recovery key restore the same certificates, secrets and ports.
 pub(super) async fn restore(deployment: &mut Deployment) {
     if !Path::new(WORK).join("recovery.key").exists() {
         flotilla("cluster recovery-key create recovery.key").await;
@@ -49,7 +49,7 @@ pub(super) async fn restore(deployment: &mut Deployment) {
     as_deployer("app plan -f apps/api.toml").await;
     assert_eq!(flotilla("team list -o json").await.json(), teams_before);
     check_teams().await;
-    // A backup has the version that serves, and not the apply that failed after it.
+    // A backup contains the serving version, not the apply that failed after it.
     deployment.expected.is_rolled_back = false;
 
     oracle::check(deployment).await;

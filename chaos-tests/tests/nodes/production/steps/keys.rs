@@ -17,7 +17,7 @@ pub(super) async fn renew_certificates(deployment: &mut Deployment) {
         flotilla(&format!("cert renew {name}")).await;
         let renewed = wait_until(&format!("{name} is renewed"), async || {
             let certificate = issued_certificate(name).await;
-            (certificate != certificates[app]).then_some(certificate).ok_or("it is the old certificate")
+            (certificate != certificates[app]).then_some(certificate).ok_or("the certificate is unchanged")
         })
         .await;
         certificates.insert(app, renewed);
@@ -49,7 +49,7 @@ pub(super) async fn rotate_ca(deployment: &mut Deployment) {
     flotilla("cluster ca rotate").await;
     oracle::check(deployment).await;
     flotilla("cluster ca rotate --finish").await;
-    // A token outlives only two rotations, and the long form may make more.
+    // A token stays valid for only two CA rotations, and a long test run may perform more.
     super::rollouts::renew_deployer_token().await;
 }
 

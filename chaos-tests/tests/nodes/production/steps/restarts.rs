@@ -25,7 +25,7 @@ pub(super) async fn kill(deployment: &mut Deployment) {
     deployment.start_node(index, State::Up).await;
 }
 
-/// Cuts the cluster port between all nodes, so that each is alone and still has its clients, and restarts one.
+/// Blocks the cluster port between all nodes, which stay reachable for clients, and restarts one node.
 pub(super) async fn without_quorum(deployment: &mut Deployment) {
     let index = deployment.choose(Role::Leader).await;
     let partition = "table ip partition { chain input { type filter hook input priority 0; \
@@ -39,7 +39,7 @@ pub(super) async fn without_quorum(deployment: &mut Deployment) {
     deployment.expected.has_quorum = true;
 }
 
-/// Turns the link that each node was started from to another release, and reloads as the unit does.
+/// Points the symlink that each node was started from at another release, and reloads as the systemd unit does.
 pub(super) async fn upgrade(deployment: &mut Deployment) {
     let first = deployment.choose(Role::Follower).await;
     for index in (0..3).map(|offset| (first + offset) % 3) {
@@ -59,8 +59,8 @@ const ADMIN_CLIENTS: [&str; 2] =
 /// The header value of `api` in the shipped file.
 const API_KEY_SECRET: &str = "secret:api-key";
 
-/// Does by hand what version 0.2 cannot do: it takes no certificate or header from a secret, knows no revocation lists, and gives
-/// HAProxy no server for the first ACME challenge.
+/// Works around what version 0.2 lacks: it cannot read a certificate or header from a secret, does not support
+/// revocation lists, and gives HAProxy no server for the first ACME challenge.
 pub(in crate::production) async fn work_around_released(balancer: &Balancer) {
     fs::copy(format!("{WORK}/secrets/chat.pem"), "/run/site/chat.pem").unwrap();
     site::edit("apps/chat.toml", CHAT_CERTIFICATE[0], CHAT_CERTIFICATE[1]);
@@ -77,7 +77,7 @@ pub(super) async fn upgrade_from_release(deployment: &mut Deployment) {
         let node = &mut deployment.nodes[index];
         node.install("a").await;
         sh(&format!("cp {WORK}/nodes/{}.toml {}/etc/node.toml", node.name, node.root())).await;
-        // Version 0.2 does not follow the link again.
+        // Version 0.2 does not resolve the symlink again.
         sh(&node
             .command(&format!("node upgrade -f /etc/flotilla/node.toml --binary {}/flotilla", node.root())))
         .await;

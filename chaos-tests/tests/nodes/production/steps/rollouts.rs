@@ -1,4 +1,4 @@
-//! Changes of apps. The limited deployer makes them, as a CI system would.
+//! App changes, made by a deployer with limited permissions, as a CI system would make them.
 
 use crate::production::{
     deployment::{Deployment, Role, flotilla, wait_until},
@@ -31,7 +31,7 @@ pub(super) async fn canary(deployment: &mut Deployment) {
     promote(deployment, "").await;
 }
 
-/// The new version is too slow, so that the gate rolls it back although no request fails.
+/// The new version is too slow, so the rollout gate rolls it back although no request fails.
 pub(super) async fn automatic_rollback(deployment: &mut Deployment) {
     let (stable, _) = versions(deployment, "shop");
     edit_shop(stable, SLOW_VERSION);
@@ -106,7 +106,7 @@ async fn promote(deployment: &mut Deployment, flags: &str) {
     deployment.expected.versions.insert("shop", version);
 }
 
-/// The version of an app that serves, and the other one.
+/// Returns the serving version of an app and its other version.
 fn versions(deployment: &Deployment, app: &str) -> (u16, u16) {
     let [first, second] = VERSIONS;
     if deployment.expected.versions[app] == first { (first, second) } else { (second, first) }
@@ -116,12 +116,12 @@ fn edit_shop(from: u16, to: u16) {
     site::edit("apps/shop.toml", &format!(":{from}\""), &format!(":{to}\""));
 }
 
-/// Runs a command of the CI system that must succeed.
+/// Runs a command as the CI user and panics if it fails.
 pub(super) async fn as_deployer(arguments: &str) {
     try_as_deployer(arguments).await.unwrap_or_else(|output| panic!("`{arguments}` failed:\n{output}"));
 }
 
-/// The CI system of one team sees that team's apps, and cannot change an app of the other.
+/// Checks that the CI user sees only its own team's apps and cannot change another team's app.
 pub(super) async fn check_teams() {
     let list = try_as_deployer("app list --no-headers").await.unwrap();
     let apps: Vec<_> = list.lines().filter_map(|line| line.split(' ').next()).collect();
@@ -130,7 +130,7 @@ pub(super) async fn check_teams() {
     assert!(error.contains("does not belong to team shop"), "{error}");
 }
 
-/// Runs a command with the token of the setup, in an empty home directory.
+/// Runs a command with the CI user's token, in an empty home directory.
 async fn try_as_deployer(arguments: &str) -> Result<String, String> {
     let script = format!(
         "cd {WORK}; export HOME=$(mktemp -d -p /run/site) FLOTILLA_TOKEN_FILE=ci.token FLOTILLA_ADDR={NODE_ADDRESSES}
@@ -145,7 +145,7 @@ async fn try_as_deployer(arguments: &str) -> Result<String, String> {
     .await
 }
 
-/// Repeats the command of the setup that adds the CI system.
+/// Creates a new token for the CI user, with the same command as the setup.
 pub(super) async fn renew_deployer_token() {
     let token =
         flotilla("cluster user add ci --role deployer --team shop --app team=shop --uses 1000 --ttl 30d")

@@ -26,8 +26,8 @@ pub(super) type Response = http::Response<UnsyncBoxBody<Bytes, Infallible>>;
 pub(super) enum Tls {
     Off,
     Server(Identity),
-    /// Requires a client certificate of the CA in this file. The file appears during the setup, so it is read for each
-    /// connection.
+    /// Requires a client certificate issued by the CA in this file. The file is created during the setup, so it is read
+    /// for each connection.
     Mutual(Identity, String),
 }
 

@@ -1,4 +1,4 @@
-//! Decides who may enter: the limits of the node, and the rules of an app.
+//! Admission control: the connection limits of the node, and the limits and access rules of an app.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -22,10 +22,10 @@ use crate::{
     worker::Worker,
 };
 
-/// Rules of an app for its clients: allowed addresses, and connections per client.
+/// An app's access rules: allowed client addresses, and the connection limit per client.
 pub(crate) struct AccessRules {
     access: Option<IpAccessList>,
-    /// Open connections by client, over all generations of the app, and the largest number for each.
+    /// Open connections per client across all generations of the app, and the limit per client.
     sources: Option<(Arc<SourceCounts>, usize)>,
 }
 
@@ -43,25 +43,24 @@ impl AccessRules {
     }
 }
 
-/// The reason why a connection is refused.
+/// Why a connection is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RejectReason {
-    /// Memory is short.
+    /// The memory budget is nearly used up.
     Overload,
     NodeLimit,
-    /// The client's address has as many connections to the node as one client may have.
+    /// The client address has reached the node's per-source connection limit.
     NodeSourceLimit,
-    /// The client's address has as many connections to the app as one client may have.
+    /// The client address has reached the app's per-source connection limit.
     AppSourceLimit,
     AppLimit,
     AccessDenied,
     ProxyHeader,
-    /// The client closed before it had said who it speaks for. Clients that only check whether the port is open do
-    /// that.
+    /// The client closed the connection before sending a PROXY header, as TCP health checks and port scans do.
     ClientClosed,
 }
 
-/// Admits a connection that needs no further steps before its protocol begins.
+/// Admits a connection on a port without listener filters. `None` if it was rejected.
 pub(crate) fn admit(
     worker: &Worker,
     binding: &LocalBinding,
@@ -79,7 +78,7 @@ pub(crate) fn admit(
     }
 }
 
-/// Takes a ticket in the node for a connection without a PROXY header.
+/// Acquires the node's connection permit for a connection without a PROXY header.
 pub(crate) fn acquire_node_permit(
     worker: &Worker,
     worker_config: &WorkerConfig,
@@ -89,7 +88,7 @@ pub(crate) fn acquire_node_permit(
         return Err(RejectReason::Overload);
     }
     let admission = &worker.shared.admission;
-    // The connection is not counted for the address of a proxy, which has many clients.
+    // A trusted proxy carries many clients, so it is exempt from the per-source limit.
     let permit = if worker_config.shared.trusts(client) {
         admission.admit_without_source()
     } else {
@@ -98,7 +97,7 @@ pub(crate) fn acquire_node_permit(
     Ok(permit?)
 }
 
-/// Takes the tickets of a connection in an app.
+/// Checks an app's access rules, and acquires the permits of the app, its port and its group for a connection.
 pub(crate) fn admit_to_app(
     binding: &LocalBinding,
     worker_config: &WorkerConfig,
@@ -132,7 +131,7 @@ pub(crate) fn admit_to_app(
     Ok(AdmittedConnection::new(worker_config, (permit, app, on_port, in_group, source)))
 }
 
-/// Counts a refused connection, and logs it if somebody may have to change a setting.
+/// Counts a rejected connection, and logs a warning if the operator may need to change a per-source limit.
 pub(crate) fn record_rejection(
     worker: &Worker,
     worker_config: &WorkerConfig,
@@ -149,8 +148,8 @@ pub(crate) fn record_rejection(
         let app = &worker_config.local.generation.config.app;
         tracing::warn!(
             address = %client.ip().to_canonical(), %app, setting,
-            "refused: this address has as many connections as one client may have; a load balancer is not counted as one \
-             once `trusted_proxies` of the listener names it"
+            "connection rejected: per-source connection limit reached; if this address is a load balancer, add it to \
+             the listener's `trusted_proxies`"
         );
     }
     match reason {
@@ -192,7 +191,7 @@ pub(super) fn reject(
             | RejectReason::AppSourceLimit
             | RejectReason::AppLimit,
         ) => {}
-        // A client must not take this for a service that had nothing to say.
+        // Reset, so that the client does not mistake the rejection for a normal close without data.
         (Protocol::Tcp | Protocol::Udp, _)
         | (
             Protocol::Http | Protocol::Http3,
@@ -202,7 +201,7 @@ pub(super) fn reject(
 }
 
 impl RejectReason {
-    /// Whether trying again would not help.
+    /// Whether a retry would be rejected as well.
     pub(crate) fn is_permanent(self) -> bool {
         match self {
             RejectReason::Overload
@@ -226,7 +225,7 @@ impl RejectReason {
         }
     }
 
-    /// Returns the setting that limits the connections of one address.
+    /// Returns the name of the setting behind this rejection, if it is a per-source limit.
     fn source_limit_setting(self) -> Option<&'static str> {
         match self {
             RejectReason::NodeSourceLimit => Some("max_connections_per_source of the node"),

@@ -1,4 +1,4 @@
-//! Finds the client of a connection: its sender, or the client that a trusted proxy names in a PROXY header.
+//! Determines the client address of a connection: the socket's peer, or the address in a trusted proxy's PROXY header.
 
 use std::{cell::Cell, io, mem::MaybeUninit, pin::pin, time::Duration};
 
@@ -20,12 +20,12 @@ use crate::{
     },
 };
 
-/// Number of bytes that decide whether a PROXY header begins: the length of the longer signature, that of version 2.
+/// Number of bytes needed to detect a PROXY header: the length of the longer signature, that of version 2.
 const SIGNATURE_BYTES: usize = 12;
-/// Pause before looking again at fewer bytes than that. Only somebody who types sends so few at once.
+/// Delay before peeking again at an incomplete PROXY signature. Only interactive clients send so few bytes at once.
 const PEEK_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Takes a ticket for the connection, and reads the PROXY header if there may be one.
+/// Acquires the node's connection permit, and reads the PROXY header if the port accepts one from this peer.
 pub(super) async fn identify_client(
     worker: &Worker,
     timer: &Timer,
@@ -48,7 +48,7 @@ pub(super) async fn identify_client(
             ProxyProtocol::Require => Err(RejectReason::ProxyHeader),
         };
     }
-    // The connection is not counted for the address of the proxy, which has many clients.
+    // A trusted proxy carries many clients, so it is exempt from the per-source limit.
     let mut permit = admission.admit_without_source()?;
     let is_optional = match proxy {
         ProxyProtocol::Off => return Ok(permit),
@@ -59,7 +59,7 @@ pub(super) async fn identify_client(
     let has_sent_data = Cell::new(false);
     let mut reading = pin!(read_header(stream, is_optional, &has_sent_data));
     let mut result = worker.clock.timeout_at(timer, deadline, &mut reading).await;
-    // After a stall of this process, the deadline may come before the news that the header has long arrived.
+    // After this process has stalled, the timer may fire before the readiness event of a header that arrived in time.
     if matches!(result, Err(Expiry::Deadline)) && !has_sent_data.get() && has_bytes(stream) {
         let deadline = worker.clock.after(worker.shared.handshake_limits.proxy_header_timeout);
         result = worker.clock.timeout_at(timer, deadline, reading).await;
@@ -68,7 +68,7 @@ pub(super) async fn identify_client(
         Ok(Ok(Some(header))) => header,
         Ok(Ok(None)) => return Ok(permit),
         Ok(Err(error)) => {
-            tracing::debug!(peer = %client.peer, %error, "PROXY header");
+            tracing::debug!(peer = %client.peer, %error, "failed to read the PROXY header");
             let is_malformed = error.kind() == io::ErrorKind::InvalidData;
             return Err(if is_malformed { RejectReason::ProxyHeader } else { RejectReason::ClientClosed });
         }
@@ -91,13 +91,13 @@ pub(super) async fn identify_client(
     Ok(permit)
 }
 
-/// Asks the kernel whether there are bytes to read.
+/// Whether the socket has bytes to read, according to the kernel rather than the runtime's readiness state.
 fn has_bytes(stream: &TcpStream) -> bool {
     SockRef::from(stream).peek(&mut [MaybeUninit::uninit()]).is_ok_and(|count| count > 0)
 }
 
-/// Takes the header off the stream, and not a byte more: the rest is read elsewhere or by the kernel. `None`: there is
-/// no header, and nothing was taken.
+/// Consumes exactly the PROXY header from the stream, because the data after it is read elsewhere or spliced by the
+/// kernel. `None` if there is no header; nothing is consumed then.
 async fn read_header(
     stream: &TcpStream,
     is_optional: bool,
@@ -121,7 +121,7 @@ async fn read_header(
                 tokio::time::sleep(PEEK_INTERVAL).await;
                 continue;
             }
-            // All bytes belong to the header. They are taken off, so that the next `peek` waits for more.
+            // All bytes belong to the header. Consume them, so that the next `peek` waits for more.
             ParseOutcome::Incomplete => (None, available),
         };
         while taken < take {

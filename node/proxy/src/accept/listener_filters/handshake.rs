@@ -1,4 +1,4 @@
-//! The TLS handshake with a client, and the look at a hello that is passed on.
+//! The downstream TLS handshake, and SNI inspection for TLS passthrough.
 
 use std::{fmt, io, rc::Rc};
 
@@ -35,18 +35,18 @@ use crate::{
     },
 };
 
-/// The TLS hello of a client whose session is passed on.
+/// The ClientHello of a connection whose TLS is passed through to the upstream.
 pub(super) struct PeekedHello {
     pub(super) name: Option<String>,
-    /// All bytes that were read so far.
+    /// All bytes read from the client so far.
     pub(super) read: Bytes,
 }
 
-/// The reason why there is no hello.
+/// Why no ClientHello could be read, with the bytes read so far.
 pub(super) struct PeekError {
     pub(super) close_reason: CloseReason,
     pub(super) read: Bytes,
-    /// Whether the client is still connected, and has sent something else or nothing.
+    /// Whether the client is still connected, and has sent other data or no complete ClientHello in time.
     pub(super) is_open: bool,
 }
 
@@ -79,7 +79,7 @@ pub(super) async fn peek_server_name(
     match result {
         Ok(Ok(name)) => Ok(PeekedHello { name, read }),
         Ok(Err(error)) => {
-            tracing::debug!(%error, "client hello");
+            tracing::debug!(%error, "failed to read the ClientHello");
             Err(PeekError {
                 close_reason: CloseReason::ClientReset,
                 read,
@@ -105,15 +105,15 @@ pub(super) struct Negotiated {
     pub(super) guard: AdmittedConnection,
 }
 
-/// A connection before its handshake.
+/// How far a connection has been admitted before its handshake.
 pub(crate) enum AdmissionState {
     Admitted(AdmittedConnection),
-    /// A connection to a shared port: its server name will tell the app.
+    /// A connection on a shared port. It has only the node's permit until SNI selects the app.
     NodePermit(ConnectionPermit),
 }
 
-/// Does the TLS handshake. `first` is what the port serves, or any one of the apps that share it. `None`: the handshake
-/// failed, which is counted.
+/// Performs the TLS handshake. `initial` is the configuration that serves the port, or that of any one of the apps that
+/// share it. `None` if the handshake failed, which is counted in the metrics.
 pub(super) async fn accept_tls(
     worker: &Worker,
     timer: &Timer,
@@ -124,14 +124,14 @@ pub(super) async fn accept_tls(
     admission: AdmissionState,
 ) -> Option<Negotiated> {
     let deadline = worker.clock.after(initial.local.generation.config.timeouts.tls_handshake);
-    let metrics: &TlsMetrics = initial.tls.as_ref().expect("made with the edge");
+    let metrics: &TlsMetrics = initial.tls.as_ref().expect("a port with TLS has TLS metrics");
     let mut progress =
         HandshakeProgress { admission: Some(admission), server_name: None, worker_config: None };
-    // The future is boxed, so that nothing of the handshake stays in the task of a session that lives for days.
+    // Box the future, so that no handshake state stays in the task of a session that may live for days.
     let handshake = Box::pin(negotiate(worker, port, initial, client, stream, &mut progress));
     let result = worker.clock.timeout_at(timer, deadline, handshake).await;
     let HandshakeProgress { admission, server_name, worker_config } = progress;
-    // Until the hello has named an app, failures count for any one of the port.
+    // Until SNI has selected an app, failures are attributed to an arbitrary app of the port.
     let app = worker_config.as_deref().unwrap_or(initial);
     let metrics = app.tls.as_deref().unwrap_or(metrics);
     let record = |reason, error: &dyn fmt::Display| {
@@ -155,20 +155,20 @@ pub(super) async fn accept_tls(
         Ok(Err(HandshakeError::Failed(error))) => {
             record(FailureReason::from_error(&error), &error);
             metrics.failed.inc();
-            // A client that only checks whether the port is open sends nothing that could be wrong.
+            // Only invalid data counts as a rejection: a TCP health check closes without sending anything.
             if let (io::ErrorKind::InvalidData, Some(stats)) = (error.kind(), &app.stats) {
                 stats.record_rejected();
             }
             CloseReason::ClientReset
         }
         Ok(Err(HandshakeError::UnknownName)) => {
-            record(FailureReason::UnknownServerName, &"no app on this port has the name");
+            record(FailureReason::UnknownServerName, &"no app on this port serves the server name");
             metrics.failed.inc();
             CloseReason::ClientReset
         }
         Ok(Err(HandshakeError::AlreadyHandled)) => CloseReason::ClientReset,
         Err(expired) => {
-            record(FailureReason::Timeout, &"the client did not finish in time");
+            record(FailureReason::Timeout, &"the client did not complete the handshake in time");
             metrics.timeout.inc();
             worker.limit_metrics.tls_handshake_timeout.inc();
             expired.into()
@@ -180,18 +180,18 @@ pub(super) async fn accept_tls(
     None
 }
 
-/// What a handshake has found out so far.
+/// State that a handshake has collected so far. It is still available after a failure or timeout.
 struct HandshakeProgress {
     admission: Option<AdmissionState>,
     server_name: Option<String>,
     worker_config: Option<Rc<WorkerConfig>>,
 }
 
-/// Why a handshake led to no session.
+/// Why a handshake produced no session.
 enum HandshakeError {
     Failed(io::Error),
     UnknownName,
-    /// The connection was an ACME challenge, or was refused by a rule that counts it.
+    /// The connection was an ACME challenge, or admission control has already rejected and counted it.
     AlreadyHandled,
 }
 
@@ -213,7 +213,7 @@ async fn negotiate(
     let hello = StartHandshake::from_parts(accepted, stream);
     progress.server_name = hello.client_hello().server_name().map(str::to_owned);
     if let Some(settings) = worker.shared.acme_challenges.tls_config(&hello.client_hello()) {
-        // The certificate is the answer, and nothing follows it (RFC 8737 §3).
+        // The certificate is the challenge response, and no application data follows (RFC 8737 §3).
         hello.into_stream(settings).await?;
         return Err(HandshakeError::AlreadyHandled);
     }
@@ -246,7 +246,7 @@ async fn negotiate(
         Some(_) | None => TlsVersion::V12,
     };
     let chain = session.peer_certificates().unwrap_or_default().to_vec();
-    // A ticket may outlive the certificate that it vouches for.
+    // Verify again on resumption, because a session ticket may outlive the client certificate.
     if !chain.is_empty() && session.handshake_kind() == Some(HandshakeKind::Resumed) {
         settings.policy.verify(&chain).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
     }
@@ -261,8 +261,7 @@ async fn negotiate(
     Ok((binding, Stream::Tls(Box::new(stream.into())), tls, tls_client))
 }
 
-/// Tells the client that no app here has the name it asked for, with the fatal alert 112 (RFC 6066 §3). Best effort: a
-/// few bytes in an empty send buffer.
+/// Sends the fatal alert `unrecognized_name` (112, RFC 6066 §3). Best effort: the few bytes fit in the empty send buffer.
 pub(super) fn send_unrecognized_name(stream: &TcpStream) {
     const UNRECOGNIZED_NAME: [u8; 7] = [21, 3, 3, 0, 2, 2, 112];
     let _best_effort = stream.try_write(&UNRECOGNIZED_NAME);

@@ -1,4 +1,4 @@
-//! Reads the hello of a client whose TLS the proxy terminates.
+//! Reads the ClientHello on a port where the proxy terminates TLS.
 
 use std::io;
 
@@ -6,15 +6,16 @@ use rustls::server::{Accepted, Acceptor};
 use socket2::SockRef;
 use tokio::net::TcpStream;
 
-/// Answer to a browser in which somebody typed `http://` instead of `https://`; other servers send the same.
+/// Response to a plain HTTP request on an HTTPS port, as other servers send it too.
 const PLAIN_HTTP_RESPONSE: &[u8] =
     b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: 62\r\n\
     Connection: close\r\n\r\nplain HTTP was sent to a port for HTTPS; use https:// instead\n";
-/// Largest number of bytes to read after that answer. Unread bytes would cause a reset, which could destroy the answer.
+/// Maximum number of bytes to read and discard after rejecting a plain HTTP request. Closing with unread data would
+/// send a reset, which could discard the response.
 const DISCARD_BYTES_MAX: usize = 1024 * 1024;
 
-/// Reads the hello. A client that sends something else gets a TLS alert, or on an HTTP port a plain text answer to an
-/// HTTP request, and the error is `InvalidData`.
+/// Reads the ClientHello. Any other data fails with `InvalidData`; the client then gets a TLS alert, or a 400 response
+/// if it sent a plain HTTP request to an HTTP port.
 pub(super) async fn read(stream: &TcpStream, is_http: bool) -> io::Result<Accepted> {
     let mut acceptor = Acceptor::default();
     let mut recording = RecordingStream { stream, prefix: [0; 6], length: 0 };
@@ -37,7 +38,7 @@ pub(super) async fn read(stream: &TcpStream, is_http: bool) -> io::Result<Accept
                 } else {
                     let mut alert_bytes = Vec::new();
                     alert.write_all(&mut alert_bytes)?;
-                    // The alert is a few bytes in an empty send buffer. A client that has gone does not need it.
+                    // Best effort: the alert fits in the empty send buffer, and a disconnected client does not need it.
                     let _best_effort = stream.try_write(&alert_bytes);
                 }
                 return Err(io::Error::new(io::ErrorKind::InvalidData, error));
@@ -46,7 +47,7 @@ pub(super) async fn read(stream: &TcpStream, is_http: bool) -> io::Result<Accept
     }
 }
 
-/// A client's stream that remembers the first bytes read from it.
+/// A client stream that records the first bytes read from it.
 struct RecordingStream<'a> {
     stream: &'a TcpStream,
     prefix: [u8; 6],
@@ -66,7 +67,7 @@ impl io::Read for RecordingStream<'_> {
 
 impl RecordingStream<'_> {
     /// Whether the client sent an HTTP request: a method begins with an upper-case letter, and a TLS record does not.
-    /// The PROXY header of a balancer begins with one, too.
+    /// A PROXY v1 header also begins with an upper-case letter, so it is excluded.
     fn is_http_request(&self) -> bool {
         self.prefix[0].is_ascii_uppercase() && &self.prefix != b"PROXY "
     }
@@ -78,7 +79,7 @@ async fn reject_plain_http(stream: &TcpStream) {
         return;
     }
     let (mut left, mut rest) = (DISCARD_BYTES_MAX, [0; 4096]);
-    // Reads until the client has closed as well or has sent too much. The deadline of the handshake applies here.
+    // Read until the client closes too or has sent too much. The handshake timeout bounds this loop.
     while stream.readable().await.is_ok() {
         match stream.try_read(&mut rest) {
             Ok(n) if n > 0 && n < left => left -= n,

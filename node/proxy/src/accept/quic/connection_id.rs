@@ -1,8 +1,8 @@
-//! Connection ids that say which worker of which process has the connection.
+//! QUIC connection IDs that encode the worker and the process that own the connection.
 //!
-//! A client may change its address in the middle of a connection (RFC 9000 §9). Its datagrams then reach any worker,
-//! which reads in the id whose they are. To everybody else an id is random, so two ids of one client cannot be told to
-//! belong together.
+//! A client may migrate to another address during a connection (RFC 9000 §9). Its datagrams can then reach any worker,
+//! which finds their owner in the connection ID. Without the key an ID looks random, so two IDs of one client cannot be
+//! linked.
 
 use std::sync::{
     Arc,
@@ -16,41 +16,39 @@ use ring::{
     rand::{SecureRandom, SystemRandom},
 };
 
-/// Length of an id: a random part, and behind it the place that only the key makes readable.
+/// Length of a connection ID: a random nonce, followed by the encrypted owner.
 pub(crate) const ID_BYTES: usize = NONCE_BYTES + OWNER_BYTES;
 const NONCE_BYTES: usize = 8;
 const OWNER_BYTES: usize = 4;
 /// Number of bytes that the mask is computed from.
 const SAMPLE_BYTES: usize = 16;
 
-/// The worker that has a connection.
+/// The worker and the process that own a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Owner {
     pub(crate) worker: u16,
-    /// Tells a process from the one before it, which may still have connections on the same port.
+    /// Distinguishes this process from the old one, which may still have connections on the port after a hot restart.
     pub(crate) process: u8,
 }
 
-/// The key that hides and finds the place in an id. All workers have the same.
+/// The key that encrypts and decrypts the owner in a connection ID. All workers share it.
 pub(crate) struct CidKey(HeaderProtectionKey);
 
 impl CidKey {
     pub(crate) fn new(secret: [u8; 16]) -> CidKey {
-        CidKey(
-            HeaderProtectionKey::new(&AES_128, &secret).expect("the key has the length that AES-128 wants"),
-        )
+        CidKey(HeaderProtectionKey::new(&AES_128, &secret).expect("16 bytes is the key length of AES-128"))
     }
 
     fn mask(&self, nonce: &[u8]) -> [u8; OWNER_BYTES] {
         let mut sample = [0; SAMPLE_BYTES];
         sample[..NONCE_BYTES].copy_from_slice(nonce);
-        let mask = self.0.new_mask(&sample).expect("the sample has the length that AES-128 wants");
+        let mask = self.0.new_mask(&sample).expect("16 bytes is the sample length of AES-128");
         [mask[0], mask[1], mask[2], mask[3]]
     }
 
     fn encode(&self, owner: Owner, nonce: [u8; NONCE_BYTES]) -> [u8; ID_BYTES] {
         let [high, low] = owner.worker.to_be_bytes();
-        // The last byte is always zero, which tells an id of ours from most others.
+        // The last byte is always zero, which distinguishes our IDs from most foreign ones.
         let plain = [high, low, owner.process, 0];
         let mask = self.mask(&nonce);
         let mut id = [0; ID_BYTES];
@@ -61,7 +59,7 @@ impl CidKey {
         id
     }
 
-    /// Returns the place in an id. `None`: the id is not one of ours. One in 256 others passes for ours.
+    /// Decodes the owner of a connection ID. `None` for a foreign ID; one in 256 foreign IDs is mistaken for ours.
     pub(crate) fn decode(&self, id: &[u8]) -> Option<Owner> {
         let (nonce, masked) = id.split_at_checked(NONCE_BYTES)?;
         let masked: [u8; OWNER_BYTES] = masked.try_into().ok()?;
@@ -70,10 +68,10 @@ impl CidKey {
         (zero == 0).then(|| Owner { worker: u16::from_be_bytes([high, low]), process })
     }
 
-    /// Finds out whose a datagram is, from its first packet. `None`: no id of ours is in it, so it may begin a
-    /// connection.
+    /// Returns the owner of a datagram, from the destination connection ID of its first packet. `None` if the ID is not
+    /// one of ours, so the datagram may start a new connection.
     pub(crate) fn owner(&self, datagram: &[u8]) -> Option<Owner> {
-        /// Set in packets that name both ids with their lengths (RFC 8999 §5.1).
+        /// Header form bit, set in long header packets, which carry both IDs with their lengths (RFC 8999 §5.1).
         const LONG_HEADER: u8 = 0x80;
         let (first, rest) = datagram.split_first()?;
         if first & LONG_HEADER == 0 {
@@ -85,23 +83,23 @@ impl CidKey {
     }
 }
 
-/// Makes the ids of one worker.
+/// Generates the connection IDs of one worker.
 pub(crate) struct CidGenerator {
     pub(crate) key: Arc<CidKey>,
     pub(crate) owner: Owner,
-    /// Whether another process takes over, which may have the connections that this one does not know.
+    /// Whether a new process is taking over in a hot restart. It may own connections that are unknown here.
     pub(crate) has_new_process: Arc<AtomicBool>,
 }
 
 impl ConnectionIdGenerator for CidGenerator {
     fn generate_cid(&mut self) -> ConnectionId {
         let mut nonce = [0; NONCE_BYTES];
-        SystemRandom::new().fill(&mut nonce).expect("the system has random bytes");
+        SystemRandom::new().fill(&mut nonce).expect("failed to get random bytes from the system");
         ConnectionId::new(&self.key.encode(self.owner, nonce))
     }
 
-    /// Whether the client with this id is told that its connection is gone. A process before this one may have had it,
-    /// with another key.
+    /// Decides whether an unknown connection ID gets a stateless reset. The ID itself is not checked, because an
+    /// earlier process may have issued it with another key. No reset is sent while a new process is taking over.
     fn validate(&self, _: &ConnectionId) -> Result<(), InvalidCid> {
         if self.has_new_process.load(Relaxed) { Err(InvalidCid) } else { Ok(()) }
     }
@@ -132,13 +130,13 @@ mod tests {
                 assert_ne!(
                     one[NONCE_BYTES..],
                     two[NONCE_BYTES..],
-                    "the same place looks different each time"
+                    "the same owner is encoded differently each time"
                 );
                 assert_eq!((key.decode(&one), key.decode(&two)), (Some(owner), Some(owner)));
                 misread += usize::from(other.decode(&one).is_some());
             }
         }
-        assert!(misread < 5, "{misread} of 15 were read with another key");
+        assert!(misread < 5, "{misread} of 15 IDs were decoded with the wrong key");
     }
 
     #[test]
@@ -149,7 +147,7 @@ mod tests {
         for (datagram, want) in [
             ([&[0x40][..], &id, &[0; 20]].concat(), Some(owner)),
             (long(12, &id), Some(owner)),
-            // The id that a client chooses for its first packets.
+            // The ID that a client chooses for its Initial packets.
             (long(8, &id[..8]), None),
             (long(12, &id[..5]), None),
             ([&[0x40][..], &id[..11]].concat(), None),

@@ -1,7 +1,7 @@
-//! TLS inside QUIC, whose settings depend on what the client asks for.
+//! Selects the TLS settings of a QUIC connection by SNI.
 //!
-//! As on TCP, the hello of a client is read first. Its server name tells the app, and the app has the certificates.
-//! quinn wants the settings before it has the hello, so what it gets is a session that chooses them later.
+//! As on TCP, the ClientHello is read first. Its server name selects the app, and the app has the certificates. quinn
+//! requires the settings before the ClientHello is parsed, so it gets a session that selects them lazily.
 
 use std::{any::Any, net::IpAddr, sync::Arc};
 
@@ -22,42 +22,42 @@ use crate::{
     tls,
 };
 
-/// TLS alert that a client gets if no app has the name it asks for (RFC 6066 §3).
+/// TLS alert for a server name that no app serves (RFC 6066 §3).
 const UNRECOGNIZED_NAME: u8 = 112;
-/// TLS alert for a hello that cannot be read (RFC 8446 §6.2).
+/// TLS alert for a malformed ClientHello (RFC 8446 §6.2).
 const DECODE_ERROR: u8 = 50;
 
-/// TLS alert for what is not the client's fault (RFC 8446 §6.2).
+/// TLS alert for a server-side failure (RFC 8446 §6.2).
 const INTERNAL_ERROR: u8 = 80;
 
-/// Whether a handshake failed because no app has the name.
+/// Whether a handshake failed because no app serves the server name.
 pub(crate) fn is_unrecognized_name(error: &TransportError) -> bool {
     error.code == TransportErrorCode::crypto(UNRECOGNIZED_NAME)
 }
 
-/// Returns settings that are good for the first packets of every connection. Their keys are no secret (RFC 9001 §5.2).
+/// Returns TLS settings for the Initial packets of any connection. Initial keys are not secret (RFC 9001 §5.2).
 pub(crate) fn initial_crypto() -> Arc<QuicServerConfig> {
     let config = ServerConfig::builder_with_provider(tls::provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .expect("the provider knows TLS 1.3")
+        .expect("the provider supports TLS 1.3")
         .with_no_client_auth()
         .with_cert_resolver(Arc::new(ResolvesServerCertUsingSni::new()));
-    Arc::new(QuicServerConfig::try_from(config).expect("the provider has the cipher of the first packets"))
+    Arc::new(QuicServerConfig::try_from(config).expect("the provider has the QUIC initial cipher suite"))
 }
 
-/// The choice of TLS settings for one client.
+/// Selects the TLS settings for one connection from its ClientHello.
 pub(crate) struct ConfigSelector {
     pub(crate) listener: Arc<ListenerState>,
     pub(crate) split_key: SplitKey,
     /// The address that the client has sent its packets to.
     pub(crate) local: Option<IpAddr>,
-    /// Random bits for the choice between two generations.
+    /// Random bits for choosing between two generations in a traffic split.
     pub(crate) random: u64,
     pub(crate) initial_crypto: Arc<QuicServerConfig>,
 }
 
 impl ConfigSelector {
-    /// Begins the session for a client that asks for `name`.
+    /// Starts a TLS session with the settings of the app that serves `name`.
     fn select_session(
         &self,
         name: Option<&str>,
@@ -68,9 +68,9 @@ impl ConfigSelector {
         let active = self.listener.select_config(name, self.split_key, self.random);
         let active = active.ok_or_else(|| alert(UNRECOGNIZED_NAME, "no app has the name"))?;
         let tls = active.listener_filters.as_ref().and_then(|filters| filters.tls.as_ref());
-        let tls = tls.ok_or_else(|| alert(UNRECOGNIZED_NAME, "the port no longer ends TLS"))?;
+        let tls = tls.ok_or_else(|| alert(UNRECOGNIZED_NAME, "the port no longer terminates TLS"))?;
         let config = QuicServerConfig::try_from(tls.current().server(name.address()))
-            .map_err(|_| alert(INTERNAL_ERROR, "no cipher for the first packets"))?;
+            .map_err(|_| alert(INTERNAL_ERROR, "no cipher suite for Initial packets"))?;
         Ok(crypto::ServerConfig::start_session(Arc::new(config), version, parameters))
     }
 }
@@ -102,7 +102,7 @@ impl crypto::ServerConfig for ConfigSelector {
     }
 }
 
-/// A TLS session that begins once the hello is there.
+/// A TLS session that starts once the whole ClientHello has arrived.
 struct LazySession {
     selector: Arc<ConfigSelector>,
     version: u32,
@@ -111,7 +111,7 @@ struct LazySession {
 }
 
 enum SessionStage {
-    /// The part of the hello that has come.
+    /// The ClientHello bytes received so far.
     ReadingHello(Vec<u8>),
     Started(Box<dyn crypto::Session>),
 }

@@ -1,7 +1,7 @@
-//! The way of datagrams to the process before this one.
+//! Forwards QUIC datagrams to the old process during a hot restart.
 //!
-//! Both processes have the same sockets during an upgrade, and a datagram reaches only one of them. From the moment when
-//! the new process serves, it alone reads, and passes on what belongs to connections that it does not know.
+//! Both processes share the sockets during an upgrade, and a datagram reaches only one of them. Once the new process
+//! serves, only it reads the sockets, and it forwards the datagrams of connections that it does not own.
 
 use std::{
     io,
@@ -16,24 +16,24 @@ use tokio::net::UnixDatagram;
 
 use super::socket::DatagramRouter;
 
-/// Length of what is said about a datagram before it.
+/// Length of the metadata that precedes a forwarded datagram.
 const META_BYTES: usize = 37;
-/// Largest message: more than any datagram has on a usual network.
+/// Maximum size of a forwarded message: more than any datagram on a typical network.
 const MESSAGE_BYTES_MAX: usize = 2048;
 
-/// The end of the line in the new process.
+/// The new process's end of the channel to the old process.
 pub(crate) struct OldProcess(Socket);
 
-/// What became of a datagram for the process before this one.
+/// Result of forwarding a datagram to the old process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ForwardResult {
-    /// The datagram was passed on, or the line was full: then it is lost, as in a busy network.
+    /// The datagram was forwarded, or dropped because the channel was full, as on a congested network.
     Sent,
-    /// That process has ended.
+    /// The old process has exited.
     ProcessExited,
 }
 
-/// Opens a line. The first end is for this process, the second for the next one.
+/// Opens a forwarding channel. The first end is for this process, the second for the new one.
 pub(crate) fn open(router: &DatagramRouter) -> io::Result<(Socket, OwnedFd)> {
     let (old_end, new_end) = Socket::pair(Domain::UNIX, Type::SEQPACKET, None)?;
     old_end.set_nonblocking(true)?;
@@ -43,9 +43,9 @@ pub(crate) fn open(router: &DatagramRouter) -> io::Result<(Socket, OwnedFd)> {
 }
 
 impl OldProcess {
-    /// Takes the second end of a line, and tells the other process that this one reads from now on.
+    /// Takes the new process's end of the channel, and notifies the old process that the new one now reads the sockets.
     pub(crate) fn attach(channel: Socket) -> OldProcess {
-        // If it has ended, the next datagram will show it.
+        // If the old process has exited, forwarding the next datagram detects it.
         let _ignored = channel.send(&[0]);
         OldProcess(channel)
     }
@@ -61,11 +61,11 @@ impl OldProcess {
     }
 }
 
-/// Gives the workers what the next process passes on, until that process ends.
+/// Delivers the datagrams that the new process forwards to the workers, until that process exits.
 pub(crate) async fn receive_forwarded(router: Arc<DatagramRouter>, channel: Socket) {
     let channel = match UnixDatagram::from_std(OwnedFd::from(channel).into()) {
         Ok(channel) => channel,
-        Err(error) => return tracing::error!(%error, "listen to the next process"),
+        Err(error) => return tracing::error!(%error, "failed to receive datagrams from the new process"),
     };
     let mut message = vec![0; MESSAGE_BYTES_MAX];
     loop {
@@ -76,7 +76,7 @@ pub(crate) async fn receive_forwarded(router: Arc<DatagramRouter>, channel: Sock
             }
             Ok(n) => match decode_message(&message[..n]) {
                 Some((meta, datagram)) => router.deliver(&meta, datagram),
-                // The greeting.
+                // The one-byte notification that the new process now reads the sockets.
                 None => router.set_reading(false),
             },
         }
@@ -145,6 +145,6 @@ mod tests {
             assert_eq!(format!("{decoded:?}"), format!("{meta:?}"));
             assert_eq!(datagram, b"hello");
         }
-        assert!(decode_message(&[0]).is_none(), "the greeting is no datagram");
+        assert!(decode_message(&[0]).is_none(), "the takeover notification is not a datagram");
     }
 }

@@ -1,7 +1,7 @@
-//! The UDP socket of one worker, and the way of datagrams to the worker whose they are.
+//! The UDP socket of one worker, and the routing of datagrams to the worker that owns their connection.
 //!
-//! The kernel spreads datagrams by the addresses of both ends. That leads to the worker that has the connection until
-//! the client changes its address. From then on, each of its datagrams is handed over inside the process.
+//! The kernel distributes datagrams by source and destination address. That selects the owning worker until the client
+//! migrates to another address. From then on, each of its datagrams is forwarded within the process.
 
 use std::{
     collections::VecDeque,
@@ -31,39 +31,39 @@ use super::{
 };
 use crate::metrics;
 
-/// How many datagrams may wait for one worker. More are dropped, as a busy network would do; their senders repeat them.
+/// Maximum number of datagrams queued for one worker. More are dropped, as on a congested network, and QUIC retransmits.
 const INBOX_CAPACITY: usize = 1024;
 
-/// Datagrams of one port on their way between the workers, and to the process before this one.
+/// Routes the datagrams of one port between the workers, and to the old process during a hot restart.
 pub(crate) struct DatagramRouter {
     inboxes: Box<[Inbox]>,
     key: Arc<CidKey>,
-    /// Number of this process in ids.
+    /// The number that identifies this process in connection IDs.
     process: u8,
-    /// The process that had the port before, if it still has connections.
+    /// Channel to the process that owned the port before a hot restart, if it still has connections.
     old_process: Option<OldProcess>,
-    /// Whether this process reads the sockets, and not the next one.
+    /// Whether this process reads the sockets. False once the new process of a hot restart reads them.
     is_reading: AtomicBool,
-    /// Whether the sockets were given to another process, and it has not ended.
+    /// Whether the sockets were handed to a new process that is still running.
     pub(super) has_new_process: Arc<AtomicBool>,
-    /// Signs the answers to packets of unknown connections.
+    /// Key for stateless reset tokens.
     pub(super) reset_key: hmac::Key,
 }
 
-/// Where a datagram belongs.
+/// Where a datagram must be routed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Destination {
-    /// This worker, or any one: the datagram begins a connection, or nobody knows it.
+    /// The receiving worker: it owns the connection, or the datagram starts a connection or has no known owner.
     Local,
     Worker(usize),
     OldProcess,
 }
 
-/// Datagrams that wait for one worker.
+/// Datagrams that are queued for one worker.
 #[derive(Default)]
 struct Inbox {
     queue: Mutex<VecDeque<Datagram>>,
-    /// How many wait, so that a worker without any needs no lock.
+    /// Length of the queue, so that a worker can skip the lock when it is empty.
     count: AtomicUsize,
     waker: AtomicWaker,
 }
@@ -94,15 +94,15 @@ impl DatagramRouter {
         }
     }
 
-    /// Sets whether this process reads the sockets. Otherwise another one does, and passes on what belongs here.
+    /// Sets whether this process reads the sockets. If not, the new process does, and forwards this process's datagrams.
     pub(super) fn set_reading(&self, is_reading: bool) {
         self.is_reading.store(is_reading, Relaxed);
         self.inboxes.iter().for_each(|inbox| inbox.waker.wake());
     }
 
-    /// Finds out where a datagram belongs that `worker` has received.
+    /// Returns the destination of a datagram that `worker` has received.
     fn destination(&self, worker: usize, datagram: &[u8]) -> Destination {
-        /// Packets of a handshake that has gone further than its beginning (RFC 9000 §17.2).
+        /// High bits of the first byte of a Handshake packet (RFC 9000 §17.2).
         const HANDSHAKE: u8 = 0xe0;
         let owner = self.key.owner(datagram).filter(|owner| owner.process == self.process);
         match owner.map(|owner| usize::from(owner.worker)) {
@@ -116,7 +116,7 @@ impl DatagramRouter {
         }
     }
 
-    /// Hands a datagram on unless it belongs to `worker`. Returns whether it does.
+    /// Forwards a datagram to its owner, unless `worker` must handle it. Returns true if `worker` keeps it.
     fn keep_or_forward(&self, worker: usize, meta: &RecvMeta, datagram: &[u8]) -> bool {
         match self.destination(worker, datagram) {
             Destination::Local => return true,
@@ -129,7 +129,7 @@ impl DatagramRouter {
         false
     }
 
-    /// Takes a datagram from the next process.
+    /// Delivers a datagram that the new process has forwarded during a hot restart.
     pub(super) fn deliver(&self, meta: &RecvMeta, datagram: &[u8]) {
         if self.keep_or_forward(0, meta, datagram) {
             self.enqueue(0, meta, datagram);
@@ -150,7 +150,7 @@ impl DatagramRouter {
         inbox.waker.wake();
     }
 
-    /// Takes datagrams that wait for `worker`, one for each buffer. Returns how many.
+    /// Dequeues datagrams for `worker`, one per buffer. Returns how many.
     fn dequeue(
         &self,
         worker: usize,
@@ -159,7 +159,7 @@ impl DatagramRouter {
         meta: &mut [RecvMeta],
     ) -> usize {
         let inbox = &self.inboxes[worker];
-        // Registered first: what comes behind the look at `count` wakes the reader again.
+        // Register first, so that a datagram queued after `count` is loaded still wakes the reader.
         inbox.waker.register(cx.waker());
         if inbox.count.load(Relaxed) == 0 {
             return 0;
@@ -183,7 +183,7 @@ impl Inbox {
     }
 }
 
-/// The socket of one worker for one port.
+/// The UDP socket of one worker for one port.
 pub(crate) struct WorkerSocket {
     io: UdpSocket,
     state: UdpSocketState,
@@ -201,7 +201,7 @@ impl WorkerSocket {
         Ok(WorkerSocket { io: UdpSocket::from_std(socket)?, state, router, worker })
     }
 
-    /// Hands over the datagrams in `buffer` that belong elsewhere, and closes the gaps they leave.
+    /// Forwards the datagrams in `buffer` that belong to another worker or process, and compacts the remaining ones.
     fn route_batch(&self, buffer: &mut [u8], meta: &mut RecvMeta) {
         let (mut kept, mut at) = (0, 0);
         while at < meta.len {
@@ -252,8 +252,9 @@ impl AsyncUdpSocket for WorkerSocket {
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 Err(error) => {
-                    // An error here would end all connections of the port, and it is about one datagram at most.
-                    tracing::debug!(%error, "receive a datagram");
+                    // Returning the error would close all connections of the port, although it affects at most one
+                    // datagram.
+                    tracing::debug!(%error, "failed to receive a datagram");
                     return Poll::Ready(Ok(0));
                 }
             }
@@ -279,14 +280,17 @@ impl AsyncUdpSocket for WorkerSocket {
 
 impl fmt::Debug for WorkerSocket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Line").field("io", &self.io).field("worker", &self.worker).finish_non_exhaustive()
+        f.debug_struct("WorkerSocket")
+            .field("io", &self.io)
+            .field("worker", &self.worker)
+            .finish_non_exhaustive()
     }
 }
 
-/// Waits for one connection until the socket takes datagrams again.
+/// Lets one connection wait until the socket is writable again.
 struct WritablePoller {
     socket: Arc<WorkerSocket>,
-    /// Each waiting connection needs a future of its own, because the socket itself remembers only one waker.
+    /// Each waiting connection needs its own future, because the socket stores only one waker.
     wait: Option<Pin<Box<dyn Future<Output = io::Result<()>> + Send + Sync>>>,
 }
 
@@ -302,11 +306,11 @@ impl UdpPoller for WritablePoller {
 
 impl fmt::Debug for WritablePoller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Writable").finish_non_exhaustive()
+        f.debug_struct("WritablePoller").finish_non_exhaustive()
     }
 }
 
-/// Lets quinn run on the thread of a worker, and nowhere else.
+/// A quinn runtime that keeps all tasks on the worker's thread.
 #[derive(Debug)]
 pub(crate) struct LocalRuntime;
 

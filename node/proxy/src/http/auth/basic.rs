@@ -1,10 +1,10 @@
-//! Names and passwords (RFC 7617), checked against bcrypt hashes.
+//! HTTP Basic authentication (RFC 7617), verified against bcrypt hashes.
 //!
-//! Computing a hash takes tens of milliseconds by design. So none is computed on a traffic thread, and only a few at a
-//! time: a stranger who guesses passwords delays others who guess, but nobody whose password is already known.
+//! Computing a hash takes tens of milliseconds by design, so hashes are computed off the worker threads, and only a few
+//! at a time. A client that guesses passwords delays other uncached checks, but not users whose credentials are cached.
 //!
-//! The control side reads a file of hashes again when it changes. Verdicts that were reached with the old hashes are
-//! then forgotten.
+//! The control task reloads the password file when it changes. Results that were cached for the old hashes are then
+//! discarded.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -25,18 +25,18 @@ use crate::{
 
 /// How many hashes are computed at the same time.
 const CONCURRENT_HASHES_MAX: usize = 2;
-/// How many checks may wait for their hash, including those being computed.
+/// How many password checks may be pending, including those whose hash is being computed.
 const PENDING_CHECKS_MAX: usize = 256;
-/// How many verdicts are kept, in two halves.
+/// How many verification results are cached, across both halves of the cache.
 const CACHE_ENTRIES_MAX: usize = 10_000;
-/// How long a verdict is kept. Then the password is checked again, though its hash cannot have changed.
+/// How long a verification result is cached. The password is then verified again, although its hash cannot have changed.
 const CACHE_TTL: Duration = Duration::from_secs(300);
 
-/// A name and a password as a hash that reveals neither.
+/// A keyed hash of a user name and a password, which reveals neither.
 type Fingerprint = [u8; 32];
 type Hash = Secret<Arc<str>>;
 
-/// Checks the names and passwords of one app.
+/// Verifies the Basic auth credentials for one app.
 pub(super) struct BasicAuth {
     pub(super) challenge: String,
     pub(super) timeout: Duration,
@@ -48,20 +48,20 @@ pub(super) struct BasicAuth {
     queue_permits: Arc<Semaphore>,
 }
 
-/// The users with their password hashes, and the verdicts reached with them.
+/// The users with their password hashes, and the verification results cached for those hashes.
 struct Users {
     hashes: BTreeMap<String, Hash>,
-    /// The hash that unknown names are checked against, so that this takes as long as for known ones.
+    /// The hash that unknown user names are verified against, so that they take as long as known ones.
     dummy_hash: Hash,
     cache: Mutex<VerdictCache>,
 }
 
-/// Why a client is not let in.
+/// Why Basic authentication failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BasicAuthError {
-    /// The client sent no name and password, or wrong ones.
+    /// The credentials are missing or wrong.
     Denied,
-    /// Too many checks are waiting already.
+    /// Too many password checks are already pending.
     Busy,
 }
 
@@ -87,18 +87,20 @@ impl BasicAuth {
         self.config.file.is_some()
     }
 
-    /// Reads the file again if it has changed. If it is not in order, the last good content stays.
+    /// Reloads the password file if it has changed. If it is invalid, its last valid content stays in use.
     pub(super) fn refresh(&self, app: &str) {
         if !self.stamps.detect_change(file_stamps(&self.config)) {
             return;
         }
         match self.reload() {
-            Ok(()) => tracing::info!(app, "passwords read again"),
-            Err(error) => tracing::error!(app, error, "passwords not read again: those before stay"),
+            Ok(()) => tracing::info!(app, "password file reloaded"),
+            Err(error) => {
+                tracing::error!(app, error, "failed to reload the password file; keeping the old passwords")
+            }
         }
     }
 
-    /// Reads the file again, changed or not. The verdicts are kept if the hashes are still the same.
+    /// Reloads the password file, whether or not it has changed. The cache is kept if the hashes are the same.
     pub(super) fn reload(&self) -> Result<(), String> {
         let users = Users::read(&self.config)?;
         if users.hashes != self.users.load().hashes {
@@ -107,7 +109,7 @@ impl BasicAuth {
         Ok(())
     }
 
-    /// Checks the value of an `Authorization` field.
+    /// Verifies the value of an `Authorization` header.
     pub(super) async fn verify(&self, authorization: Option<&[u8]>) -> Result<(), BasicAuthError> {
         let Some((name, password)) = authorization.and_then(parse_credentials) else {
             return Err(BasicAuthError::Denied);
@@ -123,7 +125,7 @@ impl BasicAuth {
             Arc::clone(&self.hash_permits).acquire_owned().await.map_err(|_| BasicAuthError::Busy)?;
         let user_hash = users.hashes.get(&name);
         let (hash, is_known) = (user_hash.unwrap_or(&users.dummy_hash).clone(), user_hash.is_some());
-        // The computation goes on if the client stops waiting, and occupies its place until it has ended.
+        // The computation continues if the client stops waiting, and holds its permits until it finishes.
         let computed = tokio::task::spawn_blocking(move || {
             let _permits = (queue_permit, hash_permit);
             bcrypt::verify(&password, hash.reveal()).unwrap_or(false)
@@ -161,7 +163,7 @@ impl Users {
             let lines = parse_htpasswd(content.reveal()).map_err(in_file)?;
             for (line, name, hash) in lines {
                 check_hash(hash).map_err(|reason| in_file(format!(":{line}: user `{name}`: {reason}")))?;
-                // As in nginx and Apache: for a user who is named twice, the first password counts.
+                // As in nginx and Apache, the first entry wins if a user is listed twice.
                 hashes.entry(name.to_owned()).or_insert_with(|| Secret::new(hash.into()));
             }
         }
@@ -169,7 +171,7 @@ impl Users {
             check_hash(hash).map_err(|reason| format!("user `{name}`: {reason}"))?;
             hashes.entry(name.clone()).or_insert_with(|| Secret::new(hash.as_str().into()));
         }
-        let dummy_hash = hashes.values().next().ok_or("basic: nobody has a password")?.clone();
+        let dummy_hash = hashes.values().next().ok_or("basic: no users are configured")?.clone();
         Ok(Users { hashes, dummy_hash, cache: Mutex::default() })
     }
 
@@ -178,13 +180,13 @@ impl Users {
     }
 }
 
-/// Random bytes, so that nobody outside can compute the fingerprints of guesses.
+/// Returns random bytes, so that an attacker cannot compute the fingerprints of guessed credentials.
 fn seed() -> Vec<u8> {
     use std::hash::{BuildHasher as _, RandomState};
     (0..4_u64).flat_map(|n| RandomState::new().hash_one(n).to_be_bytes()).collect()
 }
 
-/// The lines of a file that hold a user: line number, name and hash. Behind a second colon is a comment, as in nginx.
+/// Parses an htpasswd file into line number, user name and hash. As in nginx, text after a second colon is a comment.
 fn parse_htpasswd(content: &[u8]) -> Result<Vec<(usize, &str, &str)>, String> {
     let text = std::str::from_utf8(content).map_err(|error| {
         let line = content[..error.valid_up_to()].split(|byte| *byte == b'\n').count();
@@ -203,8 +205,8 @@ fn parse_htpasswd(content: &[u8]) -> Result<Vec<(usize, &str, &str)>, String> {
         .collect()
 }
 
-/// Checks that a hash is one of bcrypt: `$2y$10$…`, sixty characters (OpenBSD's modular crypt format). The error for
-/// another hash names only its kind.
+/// Checks that a hash is a bcrypt hash: `$2y$10$…`, sixty characters (OpenBSD's modular crypt format). The error for
+/// any other hash names only its algorithm.
 fn check_hash(hash: &str) -> Result<(), String> {
     const HINT: &str = "make one with `htpasswd -nB NAME`";
     let mut parts = hash.split('$');
@@ -225,14 +227,16 @@ fn check_hash(hash: &str) -> Result<(), String> {
     };
     match cost {
         Some(4..=14) if is_bcrypt && is_complete => Ok(()),
-        Some(15..) if is_bcrypt && is_complete => Err("a cost of more than 14 takes seconds".to_owned()),
-        _ if is_bcrypt => Err(format!("not a whole bcrypt hash: {HINT}")),
-        _ if !weak.is_empty() => Err(format!("hashed with {weak}, and only bcrypt is taken: {HINT}")),
+        Some(15..) if is_bcrypt && is_complete => {
+            Err("a bcrypt cost above 14 is too slow to verify".to_owned())
+        }
+        _ if is_bcrypt => Err(format!("malformed bcrypt hash: {HINT}")),
+        _ if !weak.is_empty() => Err(format!("hashed with {weak}, but only bcrypt is supported: {HINT}")),
         _ => Err(format!("not a bcrypt hash: {HINT}")),
     }
 }
 
-/// Reads name and password out of an `Authorization` field. The name ends with the first colon (RFC 7617 §2).
+/// Parses the user name and password from an `Authorization` header. The name ends at the first colon (RFC 7617 §2).
 fn parse_credentials(authorization: &[u8]) -> Option<(String, Vec<u8>)> {
     let (scheme, rest) = authorization.split_at_checked(6)?;
     if !scheme.eq_ignore_ascii_case(b"basic ") {
@@ -245,7 +249,7 @@ fn parse_credentials(authorization: &[u8]) -> Option<(String, Vec<u8>)> {
     Some((String::from_utf8(decoded).ok()?, password))
 }
 
-/// Verdicts that are kept, in two halves: when the newer one is full, it replaces the older one.
+/// A cache of verification results, in two halves: when the newer one is full, it replaces the older one.
 #[derive(Default)]
 struct VerdictCache {
     newer: HashMap<Fingerprint, (bool, Instant)>,
@@ -349,7 +353,7 @@ mod tests {
         ] {
             assert_eq!(basic.verify(Some(&credentials(text))).await, expected, "{text}");
         }
-        assert!(!format!("{config:?}").contains("$2"), "hashes are not shown");
+        assert!(!format!("{config:?}").contains("$2"), "hashes must be redacted");
     }
 
     #[test]
@@ -362,12 +366,12 @@ mod tests {
             ("ann:hidden", ":2: user `ann`: not a bcrypt hash: make one with `htpasswd -nB NAME`"),
             (
                 "ann:$apr1$hidden$hidden",
-                ":2: user `ann`: hashed with MD5, and only bcrypt is taken: make one with `htpasswd -nB NAME`",
+                ":2: user `ann`: hashed with MD5, but only bcrypt is supported: make one with `htpasswd -nB NAME`",
             ),
             ("ann:{SHA}hidden", "hashed with SHA-1"),
             ("ann:$6$hidden", "hashed with crypt's SHA-2"),
             ("ann:hiddenhidden1", "hashed with crypt's DES"),
-            ("ann:$2y$05$hidden", "not a whole bcrypt hash"),
+            ("ann:$2y$05$hidden", "malformed bcrypt hash"),
         ] {
             std::fs::write(file.path(), format!("# staff\n{line}\n")).unwrap();
             let error = BasicAuth::compile(&config).map(drop).unwrap_err();

@@ -1,4 +1,4 @@
-//! Asks a service over gRPC whether a request may pass: Envoy's `ext_authz`, version 3.
+//! A gRPC client for Envoy's external authorization API (`ext_authz`), version 3.
 //!
 //! The messages below have only the fields that are used here (envoy/service/auth/v3/external_auth.proto and
 //! attribute_context.proto, envoy/config/core/v3/base.proto and address.proto, google/rpc/status.proto). All others are
@@ -90,7 +90,7 @@ pub(super) struct CheckResponse {
     denied: Option<DeniedHttpResponse>,
     #[prost(message, optional, tag = "3")]
     ok: Option<OkHttpResponse>,
-    /// Set if the service could not decide. It holds the answer for the client.
+    /// Set if the service failed to reach a decision. Holds the response for the client.
     #[prost(message, optional, tag = "5")]
     error: Option<DeniedHttpResponse>,
 }
@@ -143,7 +143,7 @@ struct QueryParameter {
 struct HeaderOption {
     #[prost(message, optional, tag = "1")]
     header: Option<HeaderValue>,
-    /// Whether to keep other fields of the same name. If set, this decides instead of `append_action`.
+    /// Whether to keep other headers with the same name. If set, it takes precedence over `append_action`.
     #[prost(message, optional, tag = "2")]
     append: Option<BoolValue>,
     #[prost(int32, tag = "3")]
@@ -166,7 +166,7 @@ struct BoolValue {
     value: bool,
 }
 
-/// Asks the service, and changes the request as it wants.
+/// Calls the authorization service, and applies its changes to the request.
 pub(super) async fn authorize<C: Downstream>(
     connection: &mut Connection<C>,
     worker_config: &WorkerConfig,
@@ -183,19 +183,20 @@ pub(super) async fn authorize<C: Downstream>(
     let auth_response = send_auth_request(connection, worker_config, bufs, auth_request).await?;
     let RequestBuffers { request, response, auth_headers, .. } = bufs;
     if response.status() != 200 || grpc_status(response, &auth_response.trailers) != Some(0) {
-        return Err(ProxyError::Upstream("the service that decides has no answer\n"));
+        return Err(ProxyError::Upstream("the ext_authz call failed\n"));
     }
-    let verdict = decode_message(&auth_response.body).ok_or(ProxyError::Upstream("no whole answer\n"))?;
+    let verdict =
+        decode_message(&auth_response.body).ok_or(ProxyError::Upstream("malformed ext_authz response\n"))?;
     apply_check_response(verdict, request, auth_headers).map_err(ProxyError::from_response)
 }
 
-/// The question to the service. Pure.
+/// Builds the `CheckRequest` for a client request. Pure.
 fn build_check_request(request: &Head, client_info: &ClientInfo) -> CheckRequest {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let mut header_map = HashMap::<String, String>::new();
     for field in request.iter().filter(|field| is_forwardable_header(request, field.name)) {
         let value = text(field.value);
-        // Fields of the same name are joined (RFC 9110 §5.3).
+        // Headers with the same name are joined (RFC 9110 §5.3).
         header_map
             .entry(text(field.name).to_ascii_lowercase())
             .and_modify(|joined| {
@@ -218,11 +219,12 @@ fn build_check_request(request: &Head, client_info: &ClientInfo) -> CheckRequest
     CheckRequest { attributes: Some(attributes) }
 }
 
-/// Changes the request as the service wants, and collects the fields for its response in `granted`. `Err`: the answer
-/// for the client. If the verdict has no status, the request passes only if there is an `ok` part.
+/// Applies the service's changes to the request, and collects its response headers in `auth_headers`. `Err`: the
+/// response that denies the request. If the verdict has no status, the request is allowed only if there is an `ok`
+/// part.
 ///
-/// Where Envoy's documents leave a question open, this does what Envoy 1.40 does: fields are set on requests and added
-/// to responses unless the service says otherwise, and removals come last. Pure.
+/// Where Envoy's documentation is unclear, this follows Envoy 1.40: by default headers are overwritten on requests and
+/// appended to responses, and removals are applied last. Pure.
 fn apply_check_response(
     verdict: CheckResponse,
     request: &mut Head,
@@ -268,7 +270,7 @@ fn apply_check_response(
 }
 
 impl HeaderOption {
-    /// Adds the field to a list. `unsaid`: how to put it on a message if the service does not say.
+    /// Adds the header to `mutations`. `default_action`: used if the service does not specify an action.
     fn add_to(self, mutations: &mut HeaderMutations, default_action: AppendAction) {
         let HeaderOption { header: Some(HeaderValue { key, value, raw_value }), append, append_action } =
             self
@@ -289,7 +291,7 @@ impl HeaderOption {
 
 fn encode_message(message: &CheckRequest) -> Vec<u8> {
     let bytes = message.encode_to_vec();
-    let length = u32::try_from(bytes.len()).expect("a head is far shorter");
+    let length = u32::try_from(bytes.len()).expect("a request head is far smaller than 4 GiB");
     let mut framed = Vec::with_capacity(PREFIX_BYTES + bytes.len());
     framed.push(0);
     framed.extend_from_slice(&length.to_be_bytes());
@@ -297,10 +299,10 @@ fn encode_message(message: &CheckRequest) -> Vec<u8> {
     framed
 }
 
-/// Reads a gRPC message. `None`: it is incomplete, malformed, or compressed, which was not asked for.
+/// Decodes a length-prefixed gRPC message. `None`: it is incomplete, malformed, or compressed, which was not requested.
 fn decode_message(bytes: &[u8]) -> Option<CheckResponse> {
     let (prefix, message) = bytes.split_at_checked(PREFIX_BYTES)?;
-    let length = u32::from_be_bytes(prefix[1..].try_into().expect("four are left"));
+    let length = u32::from_be_bytes(prefix[1..].try_into().expect("the length has four bytes"));
     let is_complete = prefix[0] == 0 && usize::try_from(length) == Ok(message.len());
     if is_complete { CheckResponse::decode(message).ok() } else { None }
 }
@@ -358,7 +360,7 @@ mod tests {
         assert_eq!((http.method.as_str(), http.path.as_str(), http.host.as_str()), ("GET", "/a?b", "web"));
         assert_eq!(http.scheme, "https");
         assert_eq!(http.headers["x-a"], "1,2");
-        assert!(!http.headers.contains_key("x-hop"), "it is about the connection");
+        assert!(!http.headers.contains_key("x-hop"), "hop-by-hop headers must not be sent");
     }
 
     fn decode_request(bytes: &[u8]) -> CheckRequest {
@@ -442,7 +444,7 @@ mod tests {
             .unwrap();
         let mut response = head(format!("HTTP/1.1 200 OK\r\n{existing}").as_bytes());
         let mut auth_headers = HeaderMutations::default();
-        // A verdict without a status is good if it has an `ok` part.
+        // A verdict without a status allows the request if it has an `ok` part.
         let verdict = CheckResponse { ok: Some(ok), ..CheckResponse::default() };
         assert_eq!(apply_check_response(verdict, &mut request, &mut auth_headers), Ok(()));
         auth_headers.apply(&mut response);

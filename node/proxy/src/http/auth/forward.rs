@@ -1,5 +1,5 @@
-//! Asks a service over HTTP whether a request may pass. A 2xx lets it pass and may add fields to it. Every other
-//! response is sent to the client.
+//! Forward auth: an HTTP subrequest to an external service decides whether a request is allowed. A 2xx allows it and
+//! may add headers to it. Any other response is sent to the client.
 
 use http::HeaderName;
 
@@ -21,7 +21,8 @@ pub(super) struct ForwardAuth {
 }
 
 impl ForwardAuth {
-    /// Asks the service. If the request may pass, the configured fields of the response are copied to it.
+    /// Calls the authorization service. If it allows the request, the configured response headers are copied to the
+    /// request.
     pub(super) async fn authorize<C: Downstream>(
         &self,
         connection: &mut Connection<C>,
@@ -48,8 +49,8 @@ impl ForwardAuth {
     }
 }
 
-/// Writes the question: a GET with the fields of the request but not its body. Method, host and path of the request
-/// stand in fields of their own, as in Traefik and in gateways built on nginx. Pure.
+/// Builds the subrequest: a GET with the request's headers but without its body. The request's method, host and path
+/// are sent in `X-Forwarded-*` headers, as in Traefik and in nginx-based gateways. Pure.
 fn build_request(path: &str, request: &Head, client_info: &ClientInfo) -> Vec<u8> {
     let mut out = Vec::with_capacity(512);
     let mut push = |pieces: &[&[u8]]| pieces.iter().for_each(|piece| out.extend_from_slice(piece));
@@ -72,18 +73,18 @@ fn build_request(path: &str, request: &Head, client_info: &ClientInfo) -> Vec<u8
     out
 }
 
-/// The response of the service as an answer for the client. Pure.
+/// Converts the authorization service's response into the response for the client. Pure.
 fn denial_response(response: &Head, body: &[u8]) -> LocalResponse {
     let mut header_lines = Vec::new();
     for header in response.iter().filter(|header| is_forwardable_header(response, header.name)) {
         write_line(header.name, header.value, &mut header_lines);
     }
-    // An interim status cannot be the answer to a request.
+    // An interim status cannot be used in a final response.
     let status = if response.status() < 200 { 503 } else { response.status() };
     LocalResponse { status, header_lines, body: bytes::Bytes::copy_from_slice(body) }
 }
 
-/// Whether a field may be copied from the response of a service.
+/// Whether a header may be copied from the response of an authorization service.
 pub(super) fn may_be_copied(name: &str) -> bool {
     use super::super::head::{KnownHeader, header_kind};
     HeaderName::from_bytes(name.as_bytes()).is_ok() && header_kind(name.as_bytes()) == KnownHeader::Other

@@ -1,27 +1,26 @@
-//! Header fields that a service wants on a message, and what happens to fields of the same name.
+//! Headers that an authorization service adds to a message, and how they combine with existing headers of the same name.
 
 use super::{super::head::Head, forward::may_be_copied};
 
-/// How a field is put on a message (Envoy's `HeaderAppendAction`).
+/// How a header is added to a message (Envoy's `HeaderAppendAction`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AppendAction {
-    /// Adds the field beside others of its name.
+    /// Adds the header alongside any with the same name.
     Append,
-    /// Adds the field only if there is none of its name.
+    /// Adds the header only if none with the same name exists.
     AddIfAbsent,
-    /// Adds the field in place of others of its name.
+    /// Adds the header, replacing any with the same name.
     Overwrite,
-    /// Adds the field in place of others of its name, but only if there are any.
+    /// Replaces the headers with the same name, but only if there are any.
     OverwriteIfExists,
 }
 
-/// Fields to put on a message, in this order.
+/// Headers to add to a message, in order.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct HeaderMutations(Vec<(String, Vec<u8>, AppendAction)>);
 
 impl HeaderMutations {
-    /// Adds a field to the list, unless it frames the message, concerns the connection, or has a value that is not one
-    /// line.
+    /// Adds a header to the list, unless it is a framing or hop-by-hop header, or its value is invalid.
     pub(super) fn push(&mut self, name: String, value: Vec<u8>, action: AppendAction) {
         if may_be_copied(&name) && http::HeaderValue::from_bytes(&value).is_ok() {
             self.0.push((name, value, action));
@@ -51,13 +50,13 @@ impl HeaderMutations {
         }
     }
 
-    /// The fields as the lines of an answer that has no others.
+    /// Serializes the headers as header lines, for a response that has no other headers.
     pub(super) fn to_header_lines(&self) -> Vec<u8> {
         let pieces = self.0.iter().flat_map(|(name, value, _)| [name.as_bytes(), b": ", value, b"\r\n"]);
         pieces.collect::<Vec<_>>().concat()
     }
 
-    /// Whether a field of this name is in the list, in any case.
+    /// Whether the list has a header with this name, ignoring case.
     pub(super) fn contains(&self, name: &str) -> bool {
         self.0.iter().any(|(key, _, _)| key.eq_ignore_ascii_case(name))
     }

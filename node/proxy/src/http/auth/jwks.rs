@@ -1,7 +1,7 @@
-//! The keys that tokens are checked with. The control side fetches them, and fetches them again in time.
+//! The JWKS that JWTs are verified against. The control side fetches it and refreshes it periodically.
 //!
-//! Workers read the latest key set without a lock. A token whose key is not in the set asks for a newer one, but only
-//! every few seconds: whoever invents names of keys must not cause a fetch for each of them.
+//! Workers read the latest key set without a lock. A token with an unknown `kid` triggers a refresh, but at most once
+//! every few seconds, so that made-up key IDs cannot cause one fetch each.
 
 use std::{
     fmt,
@@ -32,34 +32,34 @@ use crate::{
     worker::file_watch::{self, ChangeDetector, DisplayPath, FileStamp},
 };
 
-/// How long one fetch may take in all.
+/// Total timeout of one fetch.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Largest key set, in bytes. A set of a hundred keys has about 100 KiB.
+/// Maximum size of a JWKS, in bytes. A set of a hundred keys is about 100 KiB.
 const JWKS_BYTES_MAX: usize = 1024 * 1024;
-/// How long to wait after a failed fetch. Doubled each time, up to the usual pause between fetches.
+/// Delay after the first failed fetch. It doubles with each failure, up to the refresh interval.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
-/// How long a key set is used at most before it is fetched again, whatever the server says.
+/// Maximum time between two fetches, regardless of the server's `Cache-Control`.
 const AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// The latest key set of an app, and what is needed to fetch it again.
+/// The latest JWKS of an app, and the state needed to refresh it.
 pub(super) struct JwksCache {
     source: JwksSource,
     key_set: ArcSwapOption<KeySet>,
     refresh_requested: Notify,
-    /// Counts the fetches, failed ones included.
+    /// Number of finished fetches, including failed ones.
     fetch_count: watch::Sender<u64>,
 }
 
-/// Where a key set comes from.
+/// Where a JWKS is loaded from.
 pub(super) enum JwksSource {
     File { path: PathBuf, stamps: ChangeDetector },
     Url { uri: Uri, tls: Option<Arc<RootCerts>> },
 }
 
-/// The authorities that a key server's certificate must come from. The control side reads their file again when it
-/// changes.
+/// The CA certificates that the JWKS server's certificate is verified against. The control side reloads their file when
+/// it changes.
 pub(super) struct RootCerts {
-    /// Empty: the authorities that the machine trusts.
+    /// Path of the CA bundle; empty for the system's root certificates.
     file: PathBuf,
     tls: ArcSwap<ClientConfig>,
     stamps: ChangeDetector,
@@ -72,27 +72,27 @@ impl RootCerts {
         Ok(RootCerts { file, tls, stamps })
     }
 
-    /// Reads the file again if it has changed. True if other authorities count from now on. If the file is not in
-    /// order, the old ones stay.
+    /// Reloads the CA file if it has changed, and returns whether new certificates were loaded. If the file is invalid,
+    /// the previous certificates stay in use.
     fn reload_if_changed(&self, app: &str) -> bool {
         if !self.stamps.detect_change(vec![FileStamp::from_path(watched_ca_path(&self.file))]) {
             return false;
         }
         let result = self.reload();
         match &result {
-            Ok(()) => tracing::info!(app, "authorities of the keys of tokens read again"),
+            Ok(()) => tracing::info!(app, "reloaded CA certificates for the JWKS server"),
             Err(error) => {
                 tracing::error!(
                     app,
                     error,
-                    "authorities of the keys of tokens not read again: those before stay"
+                    "failed to reload CA certificates for the JWKS server, keeping the previous ones"
                 );
             }
         }
         result.is_ok()
     }
 
-    /// Reads the file again, changed or not.
+    /// Reloads the CA file, whether or not it has changed.
     fn reload(&self) -> Result<(), String> {
         self.tls.store(client_config_for(&self.file)?);
         Ok(())
@@ -107,15 +107,15 @@ impl JwksSource {
             let stamps = ChangeDetector::new(vec![FileStamp::from_path(path.clone())]);
             return Ok(JwksSource::File { path, stamps });
         }
-        let uri: Uri = jwks.parse().map_err(|error| format!("jwks is not an address: {error}"))?;
+        let uri: Uri = jwks.parse().map_err(|error| format!("jwks is not a valid URL: {error}"))?;
         let jwks = RedactedUri(&uri);
         let tls = match (uri.scheme_str(), ca) {
             (Some("http"), _) => None,
             (Some("https"), ca) => Some(Arc::new(RootCerts::load(ca.clone().unwrap_or_default())?)),
-            _ => return Err(format!("jwks `{jwks}`: neither http nor https")),
+            _ => return Err(format!("jwks `{jwks}`: scheme must be http or https")),
         };
         if uri.host().is_none() {
-            return Err(format!("jwks `{jwks}`: no host"));
+            return Err(format!("jwks `{jwks}`: URL has no host"));
         }
         Ok(JwksSource::Url { uri, tls })
     }
@@ -127,7 +127,7 @@ impl JwksSource {
         }
     }
 
-    /// Reads a key set from its file. `None`: the set comes over the network, and is not fetched here.
+    /// Reads the JWKS from its file. Returns `None` if the source is a URL.
     fn read_file(&self) -> Option<Result<KeySet, String>> {
         match self {
             JwksSource::File { path, stamps: _ } => Some(read_key_set(path)),
@@ -135,11 +135,11 @@ impl JwksSource {
         }
     }
 
-    /// Fetches the key set. The duration says how long the server considers it fresh, if it says that.
+    /// Fetches the JWKS. Also returns the `max-age` of the response, if it has one.
     async fn fetch(&self, membership: &Membership) -> Result<(KeySet, Option<Duration>), String> {
         let (bytes, age) = match self {
             JwksSource::File { path, stamps: _ } => {
-                // Health checks run on this thread, and must not wait for a disk.
+                // Health checks run on this thread, so it must not block on disk I/O.
                 let path = path.clone();
                 let set = tokio::task::spawn_blocking(move || read_key_set(&path)).await;
                 return Ok((set.map_err(|error| error.to_string())??, None));
@@ -147,14 +147,14 @@ impl JwksSource {
             JwksSource::Url { uri, tls } => {
                 let tls = tls.as_ref().map(|tls| tls.tls.load_full());
                 let fetched = tokio::time::timeout(FETCH_TIMEOUT, get(uri, tls.as_ref(), membership));
-                fetched.await.map_err(|_| format!("no answer within {FETCH_TIMEOUT:?}"))??
+                fetched.await.map_err(|_| format!("no response within {FETCH_TIMEOUT:?}"))??
             }
         };
         Ok((KeySet::parse(&file_watch::strip_bom(bytes.into()))?, age))
     }
 }
 
-/// Checks that a file holds a usable key set.
+/// Checks that a file contains a usable JWKS.
 pub(crate) fn validate_key_set(path: &Path) -> Result<(), String> {
     read_key_set(path).map(drop)
 }
@@ -164,8 +164,8 @@ fn read_key_set(path: &Path) -> Result<KeySet, String> {
 }
 
 impl JwksCache {
-    /// Creates the keys of an app. A file must be in order now, because nobody could get in without it. A key server
-    /// may still be starting.
+    /// Creates the JWKS cache of an app. A file must be valid now, because no request could be authenticated without
+    /// it. A URL is fetched later, because its server may still be starting.
     pub(super) fn new(source: JwksSource, app: &str) -> Result<JwksCache, String> {
         let initial = source.read_file().transpose()?;
         let (key_set, refresh_requested, fetch_count) =
@@ -180,17 +180,17 @@ impl JwksCache {
     fn store(&self, set: KeySet, app: &str) {
         let already_logged = self.key_set.load().as_ref().is_some_and(|before| before.skipped == set.skipped);
         if !set.skipped.is_empty() && !already_logged {
-            tracing::warn!(app, skipped = set.skipped.join("; "), "some keys of tokens are not used");
+            tracing::warn!(app, skipped = set.skipped.join("; "), "skipped unusable keys in the JWKS");
         }
         self.key_set.store(Some(Arc::new(set)));
     }
 
-    /// Whether there are files that [`JwksCache::refresh`] has to look at.
+    /// Whether there are files that [`JwksCache::refresh`] must check for changes.
     pub(super) fn has_file(&self) -> bool {
         matches!(self.source, JwksSource::File { .. }) || self.source.root_certs().is_some()
     }
 
-    /// Reads changed files again. A changed key set, or changed authorities, cause a new fetch.
+    /// Checks the JWKS file or CA file for changes. A change triggers a new fetch.
     pub(super) fn refresh(&self, app: &str) {
         let has_changed = match &self.source {
             JwksSource::File { path, stamps } => {
@@ -203,7 +203,7 @@ impl JwksCache {
         }
     }
 
-    /// Reads the files again, changed or not.
+    /// Reloads the JWKS file or CA file, whether or not it has changed.
     pub(super) fn reload(&self, app: &str) -> Result<(), String> {
         if let Some(set) = self.source.read_file() {
             self.store(set?, app);
@@ -216,20 +216,20 @@ impl JwksCache {
         self.key_set.load_full()
     }
 
-    /// A mark to wait from with [`JwksCache::refetch`]. To be taken before the set is looked at, so that no fetch in between
-    /// is missed.
+    /// Returns a receiver to pass to [`JwksCache::refetch`]. Call this before reading the key set, so that a fetch in
+    /// between is not missed.
     pub(super) fn subscribe(&self) -> watch::Receiver<u64> {
         self.fetch_count.subscribe()
     }
 
-    /// Asks for a newer key set than at the time of `watch`, and waits until the next fetch has ended.
+    /// Requests a refresh, and waits until a fetch has finished since `watch` was subscribed.
     pub(super) async fn refetch(&self, mut watch: watch::Receiver<u64>) {
         self.refresh_requested.notify_one();
         // The sender lives as long as `self`, so this cannot fail.
         let _closed = watch.changed().await;
     }
 
-    /// Fetches the keys again and again, for as long as this future is polled.
+    /// Refreshes the JWKS in a loop, for as long as this future is polled.
     pub(super) async fn run(
         &self,
         app: Arc<str>,
@@ -238,7 +238,7 @@ impl JwksCache {
         min_interval: Duration,
     ) {
         let mut backoff = INITIAL_BACKOFF;
-        // A set from a file was read at the start.
+        // A JWKS file was already read by the constructor.
         if self.key_set.load().is_some() {
             self.wait_for_next_fetch(Instant::now(), refresh, min_interval).await;
         }
@@ -248,11 +248,11 @@ impl JwksCache {
                 Ok((set, age)) => {
                     self.store(set, &app);
                     backoff = INITIAL_BACKOFF;
-                    // Fetch again before the set is too old.
+                    // Refresh before the key set becomes stale.
                     age.map_or(refresh, |age| age.min(AGE_MAX).mul_f64(0.8)).clamp(min_interval, AGE_MAX)
                 }
                 Err(error) => {
-                    tracing::warn!(%app, %error, "fetch the keys of tokens");
+                    tracing::warn!(%app, %error, "failed to fetch the JWKS");
                     crate::metrics::jwks_fetch_failed(&app);
                     let wait = backoff;
                     backoff = (backoff * 2).min(refresh.max(INITIAL_BACKOFF));
@@ -265,14 +265,14 @@ impl JwksCache {
     }
 
     async fn wait_for_next_fetch(&self, started: Instant, wait: Duration, min_interval: Duration) {
-        // Both arms are cancel-safe: a wish that comes too early is kept.
+        // Both arms are cancel-safe: an early refresh request stays stored in the `Notify`.
         tokio::select! {
             () = tokio::time::sleep_until(started + wait) => {}
             () = self.wait_for_refresh_request(started, min_interval) => {}
         }
     }
 
-    /// Waits until somebody wants newer keys, but at least `floor` after `begun`.
+    /// Waits until a refresh is requested, but at least until `min_interval` after `started`.
     async fn wait_for_refresh_request(&self, started: Instant, min_interval: Duration) {
         let min_interval =
             if self.key_set.load().is_some() { min_interval } else { min_interval.min(INITIAL_BACKOFF) };
@@ -281,7 +281,7 @@ impl JwksCache {
     }
 }
 
-/// An address for messages, without its possible secrets: a password before the host, or a token in the query.
+/// Displays a URL without its userinfo and query, which may contain secrets.
 struct RedactedUri<'a>(&'a Uri);
 
 impl fmt::Display for RedactedUri<'_> {
@@ -290,7 +290,7 @@ impl fmt::Display for RedactedUri<'_> {
     }
 }
 
-/// The host of an address, with its port if it has one.
+/// Returns the host of a URL, with its port if it has one.
 fn host_of(uri: &Uri) -> &str {
     let authority = uri.authority().map_or("", |authority| authority.as_str());
     authority.rsplit_once('@').map_or(authority, |(_, host)| host)
@@ -311,7 +311,7 @@ async fn get(
         None => send_get(stream, uri).await,
         Some(config) => {
             let name = rustls::pki_types::ServerName::try_from(host.to_owned())
-                .map_err(|_| format!("`{host}` is not the name of a server"))?;
+                .map_err(|_| format!("`{host}` is not a valid server name"))?;
             let stream = TlsConnector::from(Arc::clone(config)).connect(name, stream).await;
             send_get(stream.map_err(|error| format!("{}: {error}", RedactedUri(uri)))?, uri).await
         }
@@ -341,7 +341,7 @@ where
         let body = Limited::new(response.into_body(), JWKS_BYTES_MAX).collect().await;
         Ok((body.map_err(|error| format!("{}: {error}", RedactedUri(uri)))?.to_bytes(), age))
     };
-    // The connection moves only while it is polled, and may end before its last bytes are read.
+    // The connection makes progress only while it is polled, and may finish before the whole body has been read.
     let mut read = std::pin::pin!(read);
     tokio::select! {
         read = &mut read => read,
@@ -349,7 +349,7 @@ where
     }
 }
 
-/// How long a response is fresh, by its `Cache-Control` (RFC 9111 §5.2.2.1).
+/// Parses `max-age` from a `Cache-Control` value (RFC 9111 §5.2.2.1).
 fn max_age(cache_control: &str) -> Option<Duration> {
     let seconds = cache_control.split(',').find_map(|part| part.trim().strip_prefix("max-age="))?;
     seconds.trim_matches('"').parse().ok().map(Duration::from_secs)

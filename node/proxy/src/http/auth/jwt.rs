@@ -1,4 +1,4 @@
-//! Signed tokens (RFC 7519): checks whether a token is in order. The keys for that come from `keys`.
+//! Verifies JSON Web Tokens (RFC 7519). The key sets are loaded by the sibling JWKS module.
 
 use std::collections::BTreeMap;
 
@@ -12,14 +12,13 @@ use serde_json::Value;
 
 use crate::config::{JwtAlgorithm, JwtConfig};
 
-/// Most keys that are tried for a token that does not name its own. Key sets of large services have a dozen.
+/// Maximum number of keys tried for a token without a key id. The key sets of large providers have about a dozen.
 const CANDIDATE_KEYS_MAX: usize = 16;
-/// Longest token, in bytes. RFC 6750 sets no limit; a whole head has 64 KiB.
+/// Longest token, in bytes. RFC 6750 sets no limit; a whole request head may have 64 KiB.
 const TOKEN_BYTES_MAX: usize = 16 * 1024;
-/// Fewest base64 characters that the modulus of an RSA key must have: 2048 bits, less a leading zero or two. Shorter
-/// keys verify nothing.
+/// Minimum length of an RSA modulus in base64 characters: 2048 bits, less a leading zero or two. Shorter keys are not used.
 const MODULUS_CHARS_MIN: usize = 340;
-/// Types of tokens that are not made for access. An issuer may sign them with the same keys (RFC 8725 §3.11).
+/// Token types that are not access tokens. An issuer may sign them with the same keys (RFC 8725 §3.11).
 const NON_ACCESS_TYPES: [&str; 8] = [
     "dpop+jwt",
     "entity-statement+jwt",
@@ -31,7 +30,7 @@ const NON_ACCESS_TYPES: [&str; 8] = [
     "token-introspection+jwt",
 ];
 
-/// The keys of one key set.
+/// The usable keys of a JSON Web Key Set (JWKS).
 #[derive(Default)]
 pub(super) struct KeySet {
     named: BTreeMap<String, Vec<Key>>,
@@ -46,17 +45,17 @@ struct Key {
     algorithms: &'static [Algorithm],
 }
 
-/// Why a token is refused.
+/// Why a JWT is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum JwtError {
     /// The request has no token.
     Missing,
     Malformed,
     Algorithm,
-    /// The issuer wants the token refused by servers that do not know a certain header field, and this one knows none
-    /// of them (RFC 7515 §4.1.11).
+    /// The token has critical header parameters, which a recipient must understand, and none are supported (RFC 7515
+    /// §4.1.11).
     Critical,
-    /// The token is made for something else than access.
+    /// The token's `typ` shows that it is not an access token.
     Type,
     /// The token's key is not in the set. A newer set may have it.
     UnknownKey,
@@ -75,11 +74,11 @@ struct Header {
     typ: Option<String>,
     #[serde(default)]
     crit: Presence,
-    /// Whether the claims are encoded in the usual way (RFC 7797). In a token they always are (§7).
+    /// Whether the payload is base64url-encoded (RFC 7797). In a JWT it always must be (§7).
     b64: Option<bool>,
 }
 
-/// Whether a field is there, even with the value `null`.
+/// Whether a JSON member is present, even with the value `null`.
 #[derive(Default)]
 struct Presence(bool);
 
@@ -109,17 +108,17 @@ enum Audience {
 }
 
 impl KeySet {
-    /// Reads a key set (RFC 7517 §5) or a single key. Keys that cannot be used are left out, and named in `skipped`.
-    /// Errors repeat nothing of the content, because there may be secrets in it.
+    /// Parses a key set (RFC 7517 §5) or a single key. Unusable keys are skipped, and listed in `skipped`. Errors never
+    /// quote the content, because it may contain secrets.
     pub(super) fn parse(json: &[u8]) -> Result<KeySet, String> {
         let document: Value = serde_json::from_slice(json).map_err(|error| {
-            format!("not a set of keys in JSON (RFC 7517): line {}, column {}", error.line(), error.column())
+            format!("invalid JWKS (RFC 7517): JSON error at line {}, column {}", error.line(), error.column())
         })?;
         let keys = match document.get("keys") {
             Some(Value::Array(keys)) => keys.as_slice(),
             None if document.get("kty").is_some() => std::slice::from_ref(&document),
             Some(_) | None => {
-                return Err("not a set of keys (RFC 7517): there is no list `keys` in it".to_owned());
+                return Err("invalid JWKS (RFC 7517): missing `keys` array".to_owned());
             }
         };
         let mut set = KeySet::default();
@@ -144,8 +143,8 @@ impl KeySet {
         Ok(set)
     }
 
-    /// The keys that may have signed a token: those with the name `kid`, or else those without a name. If the token
-    /// names no key, all keys are tried.
+    /// The keys that may have signed a token: those with the key id `kid`, or else those without an id. If the token
+    /// has no key id, all keys are tried.
     fn candidates(&self, kid: Option<&str>) -> impl Iterator<Item = &Key> {
         let named = kid.and_then(|kid| self.named.get(kid));
         let all = kid.is_none().then(|| self.named.values().flatten()).into_iter().flatten();
@@ -156,9 +155,9 @@ impl KeySet {
 
 impl Key {
     fn from_jwk(json: &Value) -> Result<Key, &'static str> {
-        // The library's message could repeat parts of the key.
+        // The library's error message could contain parts of the key.
         let jwk = Jwk::deserialize(json)
-            .map_err(|_| "its kind, curve or algorithm is not known, or a part of it is missing")?;
+            .map_err(|_| "its kind, curve or algorithm is unknown, or a required parameter is missing")?;
         let is_for_signatures = match (&jwk.common.public_key_use, &jwk.common.key_operations) {
             (Some(PublicKeyUse::Encryption), _) => false,
             (_, Some(operations)) => {
@@ -188,16 +187,16 @@ impl Key {
             Some(only) => {
                 let only = only.to_string();
                 let index = compatible.iter().position(|one| format!("{one:?}") == only);
-                let index = index.ok_or("its algorithm is not one of signatures with such a key")?;
+                let index = index.ok_or("its algorithm is not a signature algorithm for this key type")?;
                 &compatible[index..=index]
             }
         };
-        let key = DecodingKey::from_jwk(&jwk).map_err(|_| "it is not whole")?;
+        let key = DecodingKey::from_jwk(&jwk).map_err(|_| "its key material is malformed")?;
         Ok(Key { key, algorithms })
     }
 }
 
-/// The token in the value of a field: the part behind `Bearer`, or the whole value of a field other than
+/// Extracts the token from a header value: the part after `Bearer`, or the whole value of a header other than
 /// `Authorization`.
 pub(super) fn extract_token<'a>(header_name: &str, value: &'a [u8]) -> Option<&'a str> {
     let value = std::str::from_utf8(value).ok()?;
@@ -208,7 +207,7 @@ pub(super) fn extract_token<'a>(header_name: &str, value: &'a [u8]) -> Option<&'
     }
 }
 
-/// Checks whether a token is in order at `now`, in seconds since 1970. Pure.
+/// Verifies a token's signature and claims at `now`, in seconds since the Unix epoch. Pure.
 pub(super) fn verify_token(token: &str, keys: &KeySet, config: &JwtConfig, now: f64) -> Result<(), JwtError> {
     if token.len() > TOKEN_BYTES_MAX {
         return Err(JwtError::Malformed);
@@ -250,14 +249,14 @@ fn parse_header(token: &str) -> Option<Header> {
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(header).ok()?).ok()
 }
 
-/// Whether a token type is made for something else than access. Case does not matter, and `application/` may be left
-/// out (RFC 7515 §4.1.9).
+/// Whether `typ` denotes something other than an access token. Case is ignored, and `application/` may be omitted (RFC
+/// 7515 §4.1.9).
 fn is_non_access_type(typ: &str) -> bool {
     let typ = typ.to_ascii_lowercase();
     NON_ACCESS_TYPES.contains(&typ.strip_prefix("application/").unwrap_or(&typ))
 }
 
-/// Checks the claims (RFC 7519 §4.1). A token without an expiry is refused, because it could never be taken back.
+/// Validates the claims (RFC 7519 §4.1). A token without `exp` is rejected, because it could never be revoked.
 fn check_claims(claims: &Claims, config: &JwtConfig, now: f64) -> Result<(), JwtError> {
     let leeway = config.leeway.as_secs_f64();
     if claims.exp.is_none_or(|exp| now >= exp + leeway) {

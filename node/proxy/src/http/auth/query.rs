@@ -1,10 +1,10 @@
-//! Changes parameters of a query as a service wants it. All others stay as they were written.
+//! Sets and removes query parameters as an auth service requests. All other parameters are left unchanged.
 
 use std::borrow::Cow;
 
-/// Sets and removes parameters in the query of `target`. A parameter of `set` replaces all others of its name, or goes
-/// to the end; then those of `remove` are removed. Names are compared as servers read them, so that `%74oken` does not
-/// escape the removal of `token`. Pure.
+/// Sets and removes parameters in the query of `target`. A parameter in `set` replaces all parameters of the same name,
+/// or is appended; then those in `remove` are removed. Names are compared after percent-decoding, so that `%74oken`
+/// does not escape the removal of `token`. Pure.
 pub(super) fn update(target: &str, set: &[(String, String)], remove: &[String]) -> String {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let original = query.split('&').filter(|pair| !pair.is_empty());
@@ -22,7 +22,7 @@ pub(super) fn update(target: &str, set: &[(String, String)], remove: &[String]) 
     if pairs.is_empty() { path.to_owned() } else { format!("{path}?{}", pairs.join("&")) }
 }
 
-/// The decoded name of a parameter (RFC 3986 §2.1, and `+` for a space as in forms).
+/// Returns the percent-decoded name of a parameter (RFC 3986 §2.1), with `+` as a space as in form encoding.
 fn decoded_name(pair: &str) -> Vec<u8> {
     let name = pair.split('=').next().unwrap_or_default().as_bytes();
     let mut decoded = Vec::with_capacity(name.len());
@@ -40,8 +40,8 @@ fn decoded_name(pair: &str) -> Vec<u8> {
     decoded
 }
 
-/// Encodes a name or value for a query. Text that is encoded already stays as it is, because services made for Envoy
-/// encode it themselves.
+/// Percent-encodes a query name or value. Existing escapes are kept, because services written for Envoy encode values
+/// themselves.
 fn percent_encode(text: &str) -> String {
     let bytes = text.as_bytes();
     let is_escape =

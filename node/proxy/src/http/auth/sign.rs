@@ -1,14 +1,14 @@
-//! Signatures by the user's own code: header fields that are added to a request right before it is sent.
+//! Request signing by user code: adds headers to a request just before it is sent upstream.
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
-/// A request that is ready to be sent, for a [`Sign`] to look at.
+/// A request that is ready to be sent upstream, as passed to a [`Sign`] implementation.
 pub struct UnsignedRequest<'a> {
     /// The method, such as `GET`.
     pub method: &'a [u8],
     /// The path and query.
     pub target: &'a str,
-    /// The host that the request is for, with its port if the client named one.
+    /// The host of the request, with the port if the client sent one.
     pub host: &'a str,
     /// The address of the client.
     pub client: IpAddr,
@@ -16,24 +16,24 @@ pub struct UnsignedRequest<'a> {
 }
 
 impl UnsignedRequest<'_> {
-    /// The names and values of the request's header fields, in their order.
+    /// Returns the names and values of the request headers, in order.
     pub fn fields(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         self.head.iter().map(|field| (field.name, field.value))
     }
 }
 
-/// Signs requests. Called on the hot path of every worker, so it must neither wait nor take long.
+/// Signs requests. Called on the hot path of every worker, so it must be fast and must not block.
 pub trait Sign: Send + Sync {
-    /// Returns the names and values of the fields to put on the request. They replace fields of the same names. Names
-    /// that frame the message or concern the connection are left out.
+    /// Returns the names and values of the headers to set on the request. They replace existing headers of the same
+    /// name. Framing and hop-by-hop headers are ignored.
     ///
     /// # Errors
     ///
-    /// Why the request cannot be signed. It is then not sent, and the client gets a 503.
+    /// Returns the reason why the request cannot be signed. The request is then not sent, and the client gets a 503.
     fn sign(&self, request: &UnsignedRequest<'_>) -> Result<Vec<(String, String)>, String>;
 }
 
-/// The signers that a configuration can name, see [`crate::config::AccessConfig::signer`].
+/// The signers that a configuration can refer to by name, see [`crate::config::AccessConfig::signer`].
 #[derive(Clone, Default)]
 pub struct Signers(BTreeMap<String, Arc<dyn Sign>>);
 

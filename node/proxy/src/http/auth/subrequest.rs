@@ -1,5 +1,5 @@
-//! Asks a service of the user whether a request may pass. The question goes through a pool of the app, with its
-//! balancing, checks and limits.
+//! Sends a subrequest to an external authorization service. It goes through one of the app's pools, with that pool's
+//! load balancing, health checks and limits.
 
 use std::{future::poll_fn, task::Poll};
 
@@ -15,26 +15,26 @@ use super::super::{
 };
 use crate::{generation::state::WorkerConfig, worker::clock::Expiry};
 
-/// Largest answer of a service, in bytes. A larger one counts as no answer.
+/// Largest response body from an authorization service, in bytes. A larger one makes the check fail.
 const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 
-/// A question to a service, as it goes over the wire.
+/// A serialized request to an authorization service.
 pub(super) struct AuthRequest<'a> {
     pub(super) pool: usize,
     pub(super) head: &'a [u8],
     pub(super) body: &'a [u8],
-    /// Whether asking twice does no more than asking once.
+    /// Whether sending the request twice has the same effect as sending it once.
     pub(super) is_idempotent: bool,
 }
 
-/// The answer of a service, without its head, which is in [`RequestBuffers::response`].
+/// The response of an authorization service, without its head, which is in [`RequestBuffers::response`].
 pub(super) struct AuthResponse {
     pub(super) body: Vec<u8>,
-    /// The trailers behind the body, as field lines.
+    /// The trailers, as header lines.
     pub(super) trailers: Vec<u8>,
 }
 
-/// Asks the service, within the deadline that the connection has.
+/// Sends the request to the authorization service and reads the response, within the connection's deadline.
 pub(super) async fn send_auth_request<C: Downstream>(
     connection: &mut Connection<C>,
     worker_config: &WorkerConfig,
@@ -50,7 +50,7 @@ pub(super) async fn send_auth_request<C: Downstream>(
     let is_parsed = request_head
         .parse_request(auth_request.head, usize::MAX)
         .is_ok_and(|used| used == Some(auth_request.head.len()));
-    debug_assert!(is_parsed, "a question is a whole head");
+    debug_assert!(is_parsed, "an auth request must have a complete head");
     let mut client = BodyReader {
         io: io,
         read_buf,
@@ -96,7 +96,9 @@ pub(super) async fn send_auth_request<C: Downstream>(
                         return Poll::Ready(Ok(()));
                     }
                 }
-                Poll::Ready(Err(_)) => return Poll::Ready(Err(ProxyError::Upstream("no whole answer\n"))),
+                Poll::Ready(Err(_)) => {
+                    return Poll::Ready(Err(ProxyError::Upstream("incomplete auth response\n")));
+                }
                 Poll::Pending => break,
             }
         }
@@ -112,7 +114,8 @@ pub(super) async fn send_auth_request<C: Downstream>(
     Ok(AuthResponse { body, trailers })
 }
 
-/// Whether a field may be shown to a service or taken from one: it must concern the message, and not the connection.
+/// Whether a header may be sent to an authorization service or copied from a response: it must be end-to-end, not
+/// hop-by-hop.
 pub(in crate::http) fn is_forwardable_header(head: &Head, name: &[u8]) -> bool {
     use super::super::head::{KnownHeader, header_kind};
     let is_connection_option = || {

@@ -4,7 +4,7 @@ use super::*;
 
 const MAX: u64 = 0;
 
-/// Feeds `wire` to a body in pieces of `piece` bytes. Returns the body, its trailers, and what was left over.
+/// Feeds `wire` to a decoder in pieces of `piece` bytes. Returns the body, its trailers, and the leftover bytes.
 fn read(framing: Framing, wire: &[u8], piece: usize) -> Result<(Vec<u8>, String, Vec<u8>), BodyError> {
     let mut body = BodyDecoder::default();
     body.begin(framing, MAX);
@@ -129,7 +129,7 @@ fn an_oversized_body_fails_in_the_read_that_exceeds_the_limit() {
     }
 }
 
-/// A body that is complete from the start.
+/// A body and its trailers, available in full from the start.
 struct FullBody<'a>(&'a [u8], &'a [u8]);
 
 impl BodySource for FullBody<'_> {
@@ -150,7 +150,7 @@ impl BodySource for FullBody<'_> {
     }
 }
 
-/// A writer that takes `.1` bytes at a time.
+/// A writer that accepts at most `.1` bytes per write.
 struct SlowWriter(Vec<u8>, usize);
 
 impl BodyIo for SlowWriter {}

@@ -1,4 +1,4 @@
-//! One face for the libraries that compress. Whatever comes out of them is in a vector.
+//! A common interface to the compression libraries. All of them write their output to a vector.
 
 use std::io::{self, Write as _};
 
@@ -7,25 +7,26 @@ use flate2::{Compression, write::GzEncoder};
 
 use crate::config::ContentCoding;
 
-/// Logarithm of how many bytes zstd and Brotli look back. More would compress large texts a little better, and cost
-/// every response in progress more memory than gzip does.
+/// Base-2 logarithm of the zstd and Brotli window size. A larger window would compress large texts slightly better, but
+/// use more memory per in-flight response than gzip does.
 const WINDOW_LOG: u32 = 17;
-/// Lowest level that zlib-rs gets. Its level 1 has fixed codes, and leaves a quarter more than that of gzip.
+/// Lowest level passed to zlib-rs. Its level 1 uses fixed Huffman codes, and its output is a quarter larger than that
+/// of gzip's level 1.
 const GZIP_LEVEL_MIN: u32 = 2;
-/// How many bytes Brotli gathers before they go to the vector.
+/// How many bytes Brotli buffers before it writes them to the output vector.
 const BROTLI_BUFFER_BYTES: usize = 4096;
 
 pub(super) enum Encoder {
     Gzip(GzEncoder<Vec<u8>>),
     Zstd(zstd::stream::write::Encoder<'static, Vec<u8>>),
-    /// On the heap, because it is several times as large as the others.
+    /// Boxed, because the Brotli encoder is several times larger than the others.
     Brotli(Box<CompressorWriter<Vec<u8>>>),
-    /// Everything has come out.
+    /// The stream is finished; holds the remaining output.
     Done(Vec<u8>),
 }
 
 impl Encoder {
-    /// `level` is one of gzip, from 1 to 9. The others get a level of about the same cost.
+    /// Creates an encoder. `level` is a gzip level, from 1 to 9; zstd and Brotli get a level of about the same CPU cost.
     pub(super) fn new(coding: ContentCoding, level: u32) -> Encoder {
         let out = Vec::new();
         match coding {
@@ -38,7 +39,7 @@ impl Encoder {
                         encoder.window_log(WINDOW_LOG)?;
                         Ok(encoder)
                     });
-                Encoder::Zstd(encoder.expect("zstd has this level and this window"))
+                Encoder::Zstd(encoder.expect("zstd supports this level and window size"))
             }
             ContentCoding::Brotli => {
                 let encoder =
@@ -57,7 +58,7 @@ impl Encoder {
         }
     }
 
-    /// Has everything come out that went in, so that the other side can read it.
+    /// Flushes all input so far to the output, so that the client can decode it.
     pub(super) fn flush(&mut self) -> io::Result<()> {
         match self {
             Encoder::Gzip(encoder) => encoder.flush(),
@@ -97,7 +98,8 @@ impl Encoder {
     }
 }
 
-/// The level of zstd for one of gzip. Measured on pages of 8 and 64 KiB: zstd 1 packs 250 MB/s, 2 200, 4 130 and 6 60.
+/// Maps a gzip level to a zstd level. Measured on pages of 8 and 64 KiB, zstd levels 1, 2, 4 and 6 compress 250, 200,
+/// 130 and 60 MB/s.
 fn zstd_level(gzip: u32) -> i32 {
     match gzip {
         0 | 1 => 1,
@@ -107,7 +109,8 @@ fn zstd_level(gzip: u32) -> i32 {
     }
 }
 
-/// The same for Brotli, of which quality 0 packs 115 MB/s, 1 95, 2 70 and 3 65. There is none as fast as gzip 1.
+/// Maps a gzip level to a Brotli quality. Qualities 0, 1, 2 and 3 compress 115, 95, 70 and 65 MB/s; none is as fast as
+/// gzip level 1.
 fn brotli_quality(gzip: u32) -> u32 {
     match gzip {
         0..=2 => 0,

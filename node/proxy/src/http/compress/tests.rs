@@ -48,7 +48,7 @@ fn the_coding_with_the_highest_weight_is_negotiated() {
     }
     assert_eq!(negotiate(&request(""), &ContentCoding::ALL), None);
     let both = request("Accept-Encoding: deflate\r\naccept-encoding: zstd, gzip\r\n");
-    assert_eq!(negotiate(&both, &[Gzip, Zstd]), Some(Gzip), "the app prefers it");
+    assert_eq!(negotiate(&both, &[Gzip, Zstd]), Some(Gzip), "the app's order breaks the tie");
     assert_eq!(negotiate(&both, &[Brotli]), None);
 }
 
@@ -160,7 +160,7 @@ impl BodySource for PausingBody {
     }
 }
 
-/// Reads what was compressed back, as far as it goes.
+/// Decompresses as much as possible of a stream that may be unfinished.
 fn decompress(coding: ContentCoding, compressed: &[u8]) -> Vec<u8> {
     let mut text = Vec::new();
     let _may_be_truncated = match coding {
@@ -240,7 +240,7 @@ fn buffered_input_is_flushed_before_a_source_error_is_returned() {
                 body.consume(body.bytes().len());
             }
             Poll::Ready(Err(error)) => break error,
-            Poll::Pending => panic!("nothing is awaited"),
+            Poll::Pending => panic!("the source is never pending"),
         }
     };
     let mut text = [0; 4];

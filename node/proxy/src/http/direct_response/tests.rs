@@ -51,7 +51,7 @@ fn a_redirect_keeps_the_url_parts_that_it_does_not_set() {
     }
     let path = || RedirectConfig { path: Some("/new".to_owned()), ..Default::default() };
     assert_eq!(location(path(), "/ a", true).as_deref(), Some("https://a/new"));
-    assert_eq!(location(path(), "/ -", true), None, "HTTP/1.0 may not say where it is");
+    assert_eq!(location(path(), "/ -", true), None, "an HTTP/1.0 request may have no host");
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn a_response_is_complete_and_omits_content_length_where_forbidden() {
     let write = |status, headers: &[(String, String)], body: &str, connection| {
         let config = RespondConfig { status, headers: headers.to_vec(), body: body.to_owned() };
         let DirectResponse::Fixed(response) = DirectResponse::fixed(&config).unwrap() else {
-            panic!("it is fixed")
+            panic!("expected a fixed response")
         };
         let mut out = Vec::new();
         let head = response.write(b"now", connection, &mut out);

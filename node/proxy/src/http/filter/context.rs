@@ -1,4 +1,4 @@
-//! What filters see of an exchange, and what they may change of it.
+//! What filters can read and change of a request and its response.
 
 use std::{
     borrow::Cow,
@@ -22,15 +22,15 @@ use crate::{
 /// Longest `:path` that a filter may set, in bytes.
 const PATH_BYTES_MAX: usize = 64 * 1024;
 
-/// An exchange for its filters. They may ask for it as long as it lasts.
+/// A request and its response as exposed to filters. They can access it until the request is complete.
 pub(crate) struct FilterContext {
     info: RequestInfo,
     state: Mutex<ContextState>,
 }
 
-/// Facts about an exchange that do not change.
+/// The immutable properties of a request.
 pub(crate) struct RequestInfo {
-    /// The client, and the port that it uses with the proxy or one in front.
+    /// The client's address, and the source port of its connection to this proxy or to a trusted proxy in front of it.
     pub(crate) source: SocketAddr,
     pub(crate) connection: Arc<ConnectionInfo>,
     pub(crate) is_secure: bool,
@@ -40,22 +40,22 @@ pub(crate) struct RequestInfo {
     pub(crate) pool: String,
 }
 
-/// The parts of an exchange that come and go.
+/// The mutable state of a request and its response.
 #[derive(Default)]
 pub(super) struct ContextState {
     pub(super) request: Head,
     pub(super) response: Option<Head>,
-    /// The trailers, by [`Direction`].
+    /// The trailers, indexed by [`Direction`].
     pub(super) trailers: [Pairs; 2],
-    /// The heads that can still be changed, by [`Direction`].
+    /// Whether the headers can still be changed, indexed by [`Direction`].
     pub(super) is_mutable: [bool; 2],
-    /// The endpoint that was chosen.
+    /// The address of the endpoint that was picked.
     pub(super) upstream: Option<String>,
-    /// Values that one filter has left for the others.
+    /// Properties that filters have set, which the other filters can read.
     pub(super) stored_properties: Pairs,
-    /// How many bytes of each body have entered the filters, by [`Direction`].
+    /// How many bytes of each body have entered the filters, indexed by [`Direction`].
     pub(super) body_bytes: [u64; 2],
-    /// The name of a header that a filter has tried to set to something that cannot be sent.
+    /// The name of a header that a filter tried to set with an invalid name or value.
     pub(super) rejected: Option<String>,
 }
 
@@ -70,7 +70,7 @@ impl FilterContext {
     }
 }
 
-/// Pairs for the first line of a message, in the order in which HTTP/2 has them.
+/// Returns the request line or status line as HTTP/2 pseudo-headers.
 fn pseudo_header_pairs(head: &Head, is_secure: bool) -> Vec<(&'static [u8], Cow<'_, [u8]>)> {
     if head.status() != 0 {
         return vec![(b":status", head.status().to_string().into_bytes().into())];
@@ -144,12 +144,12 @@ pub(super) fn value(head: &Head, is_secure: bool, name: &[u8]) -> Option<Vec<u8>
     named.find(is_visible).map(|field| field.value.to_vec())
 }
 
-/// Whether a response to this method is read in another way than those to others.
+/// Whether the response to this method is framed differently from other responses.
 fn affects_response_framing(method: &[u8]) -> bool {
     matches!(method, b"HEAD" | b"CONNECT")
 }
 
-/// Percent-encodes the bytes that a request target cannot have. `None`: it is no path.
+/// Percent-encodes the bytes that are not allowed in a request target. `None`: the input is not a valid path.
 fn escape_path(path: &[u8]) -> Option<String> {
     if !path.starts_with(b"/") || path.len() > PATH_BYTES_MAX || path.iter().any(u8::is_ascii_control) {
         return None;
@@ -164,7 +164,7 @@ fn escape_path(path: &[u8]) -> Option<String> {
     Some(escaped)
 }
 
-/// Changes what stands in the first line of a message. False: such a message could not be sent.
+/// Sets a pseudo-header, which changes the request line, `Host` or the status. Returns `false` if the value is not allowed.
 fn set_pseudo_header(head: &mut Head, name: &[u8], value: &[u8]) -> bool {
     if self::value(head, false, name).is_some_and(|current| current == value) {
         return true;
@@ -179,7 +179,7 @@ fn set_pseudo_header(head: &mut Head, name: &[u8], value: &[u8]) -> bool {
             head.retain(|field| field.kind != KnownHeader::Host);
             head.add("Host", &[value]);
         }
-        // What the client reads behind the head of a response depends on the method that it has sent.
+        // How the client parses the response body depends on the method that it sent.
         b":method"
             if is_request && !affects_response_framing(value) && !affects_response_framing(head.method()) =>
         {
@@ -193,13 +193,13 @@ fn set_pseudo_header(head: &mut Head, name: &[u8], value: &[u8]) -> bool {
             head.set_status(status);
         }
         b":path" | b":authority" | b":method" if is_request => return false,
-        // The pool decides on `:scheme`, and other pseudo-headers are not sent.
+        // The pool determines `:scheme`, and other pseudo-headers are not sent.
         _ => {}
     }
     true
 }
 
-/// Adds a header, in place of others of its name if `replaces`. False: such a message could not be sent.
+/// Adds a header, replacing those with the same name if `replaces`. Returns `false` if the name or value is invalid.
 fn set_header(head: &mut Head, name: &[u8], value: &[u8], replaces: bool) -> bool {
     if name.starts_with(b":") {
         return set_pseudo_header(head, name, value);
@@ -207,9 +207,9 @@ fn set_header(head: &mut Head, name: &[u8], value: &[u8], replaces: bool) -> boo
     let (tag, value) = (header_kind(name), value.trim_ascii());
     match tag {
         KnownHeader::Host if head.status() == 0 => return set_pseudo_header(head, b":authority", value),
-        // A value that is no number, such as an empty one, removes it.
+        // A non-numeric value, such as an empty one, removes the header.
         KnownHeader::ContentLength => set_content_length(head, parse_length(value)),
-        // The proxy manages each connection itself.
+        // Hop-by-hop headers are managed by the proxy.
         _ if !is_end_to_end(tag, name) => {}
         _ => {
             let (Ok(parsed), Ok(_)) = (HeaderName::from_bytes(name), HeaderValue::from_bytes(value)) else {
@@ -224,7 +224,7 @@ fn set_header(head: &mut Head, name: &[u8], value: &[u8], replaces: bool) -> boo
     true
 }
 
-/// Applies a change to a head. Returns the name of a header that was left out because it could not be sent.
+/// Applies a change to the headers. Returns the name of a header that was skipped because it is invalid.
 fn apply_change(head: &mut Head, change: Change<'_>) -> Option<Vec<u8>> {
     match change {
         Change::Add(name, value) => {
@@ -251,7 +251,7 @@ fn apply_change(head: &mut Head, change: Change<'_>) -> Option<Vec<u8>> {
     }
 }
 
-/// Like [`apply_change`], for trailers. Those that must be known before the body are ignored (RFC 9110 §6.5.1).
+/// Like [`apply_change`], for trailers. Headers that must precede the body are ignored (RFC 9110 §6.5.1).
 fn change_trailers(trailers: &mut Pairs, change: Change<'_>) -> Option<Vec<u8>> {
     let add = |trailers: &mut Pairs, name: &[u8], value: &[u8]| {
         if HeaderName::from_bytes(name).is_err() || HeaderValue::from_bytes(value).is_err() {

@@ -1,4 +1,4 @@
-//! Calls that filters make to the pools of their app.
+//! HTTP calls that filters make to the pools of their app.
 
 use std::rc::Rc;
 
@@ -20,15 +20,15 @@ use crate::{
     worker::Worker,
 };
 
-/// Largest body of an answer, in bytes. A longer one counts as no answer.
+/// Largest response body, in bytes. A larger one makes the call fail.
 const RESPONSE_BYTES_MAX: u64 = 4 << 20;
 
-/// Writes a request as text. `None`: it has a name or a value that no request can have.
+/// Serializes the call as an HTTP/1.1 request head. `None`: a pseudo-header is missing, or a name or value is invalid.
 fn serialize_request(call: &Call) -> Option<Vec<u8>> {
     let header =
         |name: &[u8]| call.fields.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_slice());
     let (method, path, host) = (header(b":method")?, header(b":path")?, header(b":authority")?);
-    // A line end in one of them would begin another field.
+    // A line break in any of them would inject a header.
     [method, path, host].into_iter().try_for_each(|part| HeaderValue::from_bytes(part).map(drop)).ok()?;
     let mut out = [method, b" ", path, b" HTTP/1.1\r\nHost: ", host, b"\r\n"].concat();
     for (name, value) in call.fields.iter().filter(|(name, _)| !name.starts_with(b":")) {
@@ -46,8 +46,8 @@ fn serialize_request(call: &Call) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// What a filter gets in place of an answer that did not come. Envoy answers its filters so, and many of them do not expect
-/// anything without a status.
+/// The response that a filter receives when its call fails. Envoy does the same, and many filters cannot handle a
+/// response without a status.
 fn error_response(error: &ProxyError) -> CallResponse {
     let (status, message) = error.status_and_body();
     let status: &[u8] = if status == 504 { b"504" } else { b"503" };
@@ -55,7 +55,7 @@ fn error_response(error: &ProxyError) -> CallResponse {
     CallResponse { fields, body: message.into_owned().into_bytes(), trailers: Pairs::new() }
 }
 
-/// Asks a pool. `None`: the call is none that can be made, or its answer was not whole.
+/// Sends the call to its pool. `None`: the call is invalid, or the response was incomplete.
 pub(super) async fn run(
     worker: &Rc<Worker>,
     worker_config: &Rc<WorkerConfig>,
@@ -90,12 +90,12 @@ pub(super) async fn run(
     Some(CallResponse { fields, body, trailers: parse_header_lines(&reply.trailers) })
 }
 
-/// Reads fields from lines.
+/// Parses header lines into pairs, with names in lower case.
 pub(super) fn parse_header_lines(lines: &[u8]) -> Pairs {
     parse_lines(lines).map(|(name, value)| (name.to_ascii_lowercase(), value.to_vec())).collect()
 }
 
-/// Writes fields as lines.
+/// Serializes headers as header lines.
 pub(super) fn write_header_lines(pairs: &Pairs) -> Vec<u8> {
     let mut lines = Vec::new();
     pairs.iter().for_each(|(name, value)| write_line(name, value, &mut lines));

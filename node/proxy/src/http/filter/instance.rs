@@ -1,4 +1,4 @@
-//! One worker's instance of a filter, and what the filter does without a request: timers, queues and calls.
+//! A worker's instance of a filter, and the filter's activity outside of requests: timers, queues and HTTP calls.
 
 use std::{
     cell::{Cell, RefCell},
@@ -25,23 +25,23 @@ use crate::{
     worker::Worker,
 };
 
-/// How many new instances may fail before a waiting request has used one, if it may continue without the filter.
+/// How many new instances of a fail-open filter may fail while a request waits, before the request bypasses the filter.
 const FAIL_OPEN_STARTS_MAX: u64 = 3;
 
-/// An instance that exchanges use. Those that have begun with it end with it, even if it has failed.
+/// A shared handle to a filter instance. A request keeps the instance that it started with, even if that has failed.
 pub(super) type InstanceHandle = Rc<RefCell<Instance>>;
 
 /// A filter on one worker.
 pub(crate) struct LocalFilter {
     pub(super) filter: Arc<Filter>,
     instance: RefCell<Option<InstanceHandle>>,
-    /// How many instances this worker has taken.
+    /// How many instances this worker has started using.
     starts: Cell<u64>,
-    /// The ports and generations that use the filter, newest last. Calls that belong to no request go through one of them.
+    /// The ports and generations that use the filter, newest last. HTTP calls outside of a request use one of them.
     worker_configs: RefCell<Vec<Weak<WorkerConfig>>>,
-    /// The period and the number of queues that the filter wanted at last.
+    /// The tick period and the number of queues that the filter most recently subscribed to.
     subscriptions: Cell<(Option<Duration>, usize)>,
-    /// Wakes the task of [`run_event_loop`], also once this is gone.
+    /// Wakes the [`run_event_loop`] task, including when this filter is dropped.
     changed: Rc<Notify>,
     metrics: Rc<FilterMetrics>,
 }
@@ -92,7 +92,7 @@ impl LocalFilter {
         Some(fresh)
     }
 
-    /// Waits until this worker has an instance. `None`: the filter fails to start, or keeps failing and is optional.
+    /// Waits until this worker has an instance. `None`: the filter fails to start, or keeps failing and is fail-open.
     pub(super) async fn wait_for_instance(
         self: &Rc<Self>,
         worker: &Rc<Worker>,
@@ -129,7 +129,8 @@ impl LocalFilter {
         self.worker_configs.borrow().iter().rev().find_map(Weak::upgrade)
     }
 
-    /// Does what the filter has asked for in the last call. `serving`: its app.
+    /// Starts the HTTP calls and applies the timer and queue changes that the filter requested in its last callback.
+    /// `worker_config`: that of the filter's app.
     pub(super) fn dispatch_pending(
         self: &Rc<Self>,
         worker: &Rc<Worker>,
@@ -154,11 +155,11 @@ impl LocalFilter {
         }
     }
 
-    /// Notes that the filter has failed.
+    /// Counts and logs a failure of the filter.
     pub(super) fn record_failure(&self, crash: &Crash) {
         self.metrics.failed.inc();
         let config = &self.filter.config;
-        tracing::warn!(filter = %config.name, error = %crash, "a filter has failed");
+        tracing::warn!(filter = %config.name, error = %crash, "filter failed");
     }
 }
 
@@ -174,8 +175,8 @@ impl Drop for LocalFilter {
     }
 }
 
-/// Makes sure that this worker has an instance of each filter of `serving`, so that timers, queues and calls run without
-/// requests.
+/// Makes sure that this worker has an instance of each filter in `worker_config`, so that timers, queues and HTTP calls
+/// run without requests.
 pub(crate) fn start_all(worker: &Rc<Worker>, worker_config: &Rc<WorkerConfig>) {
     for filter in &worker_config.local.filters {
         filter.current_instance(worker, worker_config);
@@ -185,7 +186,7 @@ pub(crate) fn start_all(worker: &Rc<Worker>, worker_config: &Rc<WorkerConfig>) {
     }
 }
 
-/// Makes a call of the filter, and tells it of the answer.
+/// Runs an HTTP call of the filter, and delivers the response to the filter.
 async fn run_http_call(
     local: Rc<LocalFilter>,
     worker: Rc<Worker>,
@@ -218,7 +219,7 @@ fn invoke(
     }
 }
 
-/// Calls a filter whenever its period is over, and when a queue has something for it. Ends with the instance.
+/// Invokes a filter on each tick, and when one of its queues has an item. Ends when the instance fails or is dropped.
 async fn run_event_loop(local: Weak<LocalFilter>, handle: Weak<RefCell<Instance>>, worker: Weak<Worker>) {
     enum Event {
         Tick,
@@ -246,7 +247,8 @@ async fn run_event_loop(local: Weak<LocalFilter>, handle: Weak<RefCell<Instance>
                 None => pending().await,
             }
         };
-        // Cancel-safe: an item stays announced until this takes it, and the time of the next tick is kept in `timer`.
+        // Cancel-safe: a queue notification stays pending until it is taken here, and `timer` holds the time of the
+        // next tick.
         let event = tokio::select! {
             () = next => Event::Tick,
             queue = poll_fn(|cx| shared.poll_queues(&queues, cx)) => Event::QueueReady(queue),
@@ -259,7 +261,7 @@ async fn run_event_loop(local: Weak<LocalFilter>, handle: Weak<RefCell<Instance>
         if matches!(event, Event::Tick) {
             timer = None;
         }
-        // Between two generations there is none for a moment. Calls then stay queued until the next event.
+        // Briefly `None` between two generations. HTTP calls then stay queued until the next event.
         let worker_config = local.latest_config();
         invoke(&local, &worker, worker_config.as_ref(), &handle, |instance| match event {
             Event::Tick => instance.tick(),

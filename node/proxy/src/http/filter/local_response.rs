@@ -1,4 +1,4 @@
-//! Passes responses that no target sent through the response filters: those of routes and filters, and errors.
+//! Passes local responses through the response filters: direct responses of routes and filters, and proxy errors.
 //!
 //! As in Envoy, a filter sees a response only if it has seen the request headers, and sees at most one response.
 
@@ -18,8 +18,8 @@ use crate::{
 };
 
 impl FilterChain {
-    /// Returns the response as the filters leave it; `None` if they do not see it. `is_head`: the request's method is
-    /// HEAD, so no body is sent.
+    /// Returns the filtered response; `None` if it is not passed through the filters. `is_head`: the request's method
+    /// is HEAD, so no body is sent.
     pub(in crate::http) async fn local_response(
         &mut self,
         response: &LocalResponse,
@@ -45,7 +45,7 @@ impl FilterChain {
             false => response.body.clone(),
         };
         let mut header_lines = Vec::new();
-        // These are written again when the response is sent.
+        // These headers are generated again when the response is sent.
         let is_generated = |tag| {
             matches!(tag, KnownHeader::ContentLength | KnownHeader::TransferEncoding | KnownHeader::Date)
         };

@@ -1,7 +1,7 @@
 //! The properties of a request, under the names and in the encodings of Envoy's attributes.
 //!
-//! Numbers, timestamps and durations are 64 bits in little endian, the latter two in nanoseconds. A boolean is one byte, and a
-//! map is encoded like headers.
+//! Numbers, timestamps and durations are 64-bit little-endian integers, the latter two in nanoseconds. A boolean is one
+//! byte, and a map is encoded like headers.
 
 use std::time::Duration;
 
@@ -35,7 +35,7 @@ pub(super) fn get(info: &RequestInfo, state: &ContextState, path: &[&[u8]]) -> V
         [b"filter_state", key] => key.strip_prefix(b"wasm.").and_then(|key| stored_property(state, key)),
         _ => None,
     };
-    // A filter cannot replace what the proxy knows, such as the client's address, for the filters after it.
+    // A filter cannot override a built-in property, such as the client's address, for the filters after it.
     built_in.or_else(|| stored_property(state, &path.join(&b'.')))
 }
 
@@ -74,7 +74,7 @@ fn request(info: &RequestInfo, state: &ContextState, path: &[&[u8]]) -> Value {
         [b"id"] => header(b"x-request-id"),
         [b"protocol"] => Some(info.protocol.into()),
         [b"time"] => {
-            #[expect(clippy::disallowed_methods, reason = "filters want the time of day")]
+            #[expect(clippy::disallowed_methods, reason = "filters need wall-clock time")]
             let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
             Some(nanoseconds(now.saturating_sub(info.start.elapsed())))
         }

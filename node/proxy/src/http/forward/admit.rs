@@ -1,4 +1,4 @@
-//! The phases of a request before it is sent upstream. [`super::exchange`] calls them in the order of this file.
+//! The phases of a request before it is sent upstream. [`super::serve_request`] calls them in the order of this file.
 
 use std::{rc::Rc, sync::Arc};
 
@@ -28,24 +28,24 @@ use crate::{
     upstream::hash_key,
 };
 
-/// What the request line and the framing headers say.
+/// The method and the body framing of a validated request.
 pub(super) struct ParsedRequest {
     method: Method,
     body: Framing,
 }
 
-/// Where a request goes if access checks and filters let it pass.
+/// Where a request goes if access checks and filters allow it.
 pub(super) enum Destination {
     Upstream(RoutedRequest),
     /// The proxy responds itself: a `respond` or `redirect` route, no route, or an ambiguous path.
     Local(ProxyError),
 }
 
-/// A request that goes to a target.
+/// A request that has been routed to a pool.
 pub(super) struct RoutedRequest {
-    /// The index of the pool that takes the request.
+    /// The index of the pool that serves the request.
     pub(super) pool: usize,
-    /// The hash by which a pool or endpoint is chosen; `None` where nothing is hashed.
+    /// The hash by which the endpoint is picked; `None` if the pool does not balance by hash.
     pub(super) hash_key: Option<u64>,
     pub(super) body: Framing,
     /// Whether the request has no body and may be sent twice, see [`is_idempotent`].
@@ -58,13 +58,13 @@ pub(super) struct RoutedRequest {
 /// Whether a path needs more than byte comparisons.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum PathKind {
-    /// The path has one reading, or the app has raw paths.
+    /// The path has only one interpretation, or the app sets `raw_paths`.
     Plain,
-    /// The path has escapes, or targets may read it in several ways.
+    /// The path has percent-escapes, or targets may interpret it in several ways.
     Encoded,
 }
 
-/// Validates the request head, and applies what holds for the whole listener: address lists and the HTTPS redirect.
+/// Validates the request head, and applies the listener-wide rules: IP allow and deny lists, and the HTTPS redirect.
 pub(super) fn parse<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
@@ -105,8 +105,8 @@ pub(super) fn parse<C: Downstream>(
         exchange.metrics().rejected_access.inc();
         return Err(ProxyError::AddressDenied);
     }
-    // Redirect before any guard asks for a password or a token, which must not travel unencrypted. A client that came
-    // by https to a proxy in front is not redirected: it would be sent in circles.
+    // Redirect before authentication requests a password or a token, which must not travel unencrypted. A client that
+    // reached a proxy in front over HTTPS is not redirected, since that would cause a redirect loop.
     if let Some(redirect) =
         exchange.worker_config.shared.redirect.as_ref().filter(|_| !client_info.is_secure())
     {
@@ -135,7 +135,7 @@ pub(super) fn normalize(exchange: &mut Exchange, request: &mut Head) -> PathKind
     PathKind::Encoded
 }
 
-/// Chooses the route and the pool. Refuses a path that a target could read as belonging to another route.
+/// Selects the route and the pool. Rejects a path that a target could interpret as belonging to another route.
 pub(super) fn match_route<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
@@ -212,7 +212,7 @@ pub(super) fn match_route<C: Downstream>(
     }))
 }
 
-/// Refuses a request that exceeds the rate limit of its client or route.
+/// Rejects a request that exceeds the rate limit of its client or route.
 pub(super) fn limit_rate<C: Downstream>(
     connection: &Connection<C>,
     exchange: &Exchange,
@@ -230,7 +230,7 @@ pub(super) fn limit_rate<C: Downstream>(
         RateKey::Route => rate_limit::Key::Route(exchange.route.map_or("", |route| router.name(route))),
     };
     if key == client && !has_client_address {
-        // A balancer that does not say for whom it asks: all of its clients would share one rate.
+        // The load balancer did not provide the client's address, so all of its clients would share one limit.
         return Ok(());
     }
     match rates.check(key, exchange.start) {
@@ -278,7 +278,8 @@ pub(super) async fn authorize<C: Downstream>(
     exchange: &mut Exchange,
     bufs: &mut RequestBuffers,
 ) -> Result<(), ProxyError> {
-    // `Authorization` is no list (RFC 9110 §11.6.2). A check would verify one, and the target might use the other.
+    // `Authorization` is not a list (RFC 9110 §11.6.2). A check would verify one header, and the target might use the
+    // other.
     if bufs.request.is_repeated(b"authorization") {
         return Err(ProxyError::BadRequest(BadRequest::RepeatedCredentials));
     }
@@ -344,7 +345,7 @@ pub(super) async fn request_filters<C: Downstream>(
         connection: listener.connection_info(client_info.split_key().address, &worker_config.shared),
         is_secure: client_info.is_secure(),
         protocol: match C::VERSION {
-            // A version of HTTP/2 or HTTP/3 has no second number.
+            // HTTP/2 and HTTP/3 have no minor version.
             Some(version) => version.trim_end_matches(".0"),
             None if request.is_http10() => "HTTP/1.0",
             None => "HTTP/1.1",
@@ -362,7 +363,7 @@ pub(super) async fn request_filters<C: Downstream>(
         return chain.on_request_headers(request, &mut Framing::Length(0), deadline).await;
     };
     chain.on_request_headers(request, &mut routed.body, deadline).await?;
-    // A filter may have changed the method, and with it what can be done twice.
+    // A filter may have changed the method, and with it whether the request is idempotent.
     routed.is_idempotent &= Method::from_bytes(request.method()).is_ok_and(|method| is_idempotent(&method));
     routed.is_replayable &= routed.is_idempotent;
     Ok(())
@@ -396,7 +397,7 @@ pub(super) fn rewrite<C: Downstream>(
         .map_err(ProxyError::BadRequest)
 }
 
-/// Checks the head of a request. Returns where its body ends, and whether it is a CONNECT that a route may take.
+/// Validates a request head. Returns the body framing, and whether the request is a CONNECT that a route may accept.
 fn validate_head<C: Downstream>(
     worker_config: &WorkerConfig,
     request: &mut Head,
@@ -429,12 +430,13 @@ fn deciders(worker_config: &WorkerConfig) -> PathConsumers {
     }
 }
 
-/// The answer that a route gives. `None`: the answer needs a host, and the request names none.
+/// Wraps a route's direct response or redirect. `None` becomes a 400: the response needs a host, and the request has none.
 fn direct_response(response: Option<Arc<LocalResponse>>) -> ProxyError {
     response.map_or(ProxyError::BadRequest(BadRequest::MissingHost), ProxyError::LocalResponse)
 }
 
-/// Chooses the pool of a split: the one that the client has logged in to, else the one of its session, else by weight.
+/// Picks the pool of a traffic split: the one that the client has logged in to, else that of its sticky session, else
+/// by weight.
 fn choose_pool<C: Downstream>(
     connection: &Connection<C>,
     worker_config: &WorkerConfig,
@@ -451,7 +453,7 @@ fn choose_pool<C: Downstream>(
         .unwrap_or_else(|| split.choose(key, connection.worker.random()))
 }
 
-/// The hash of what a request is known by, for choices that must be the same each time.
+/// Hashes the configured part of the request, for consistent hashing and sticky sessions.
 fn compute_hash_key(on: &HashOn, client_info: &ClientInfo, request: &Head) -> Option<u64> {
     match on {
         HashOn::ClientIp => client_info.client_address().map(hash_key::hash_client_ip),
@@ -463,7 +465,7 @@ fn compute_hash_key(on: &HashOn, client_info: &ClientInfo, request: &Head) -> Op
     }
 }
 
-/// Whether repeating a request does no more than sending it once (RFC 9110 §9.2.2).
+/// Whether repeating a request with this method has the same effect as sending it once (RFC 9110 §9.2.2).
 fn is_idempotent(method: &Method) -> bool {
     matches!(
         *method,

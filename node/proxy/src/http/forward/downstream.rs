@@ -1,4 +1,4 @@
-//! The client of a request, as the code that asks an endpoint sees it.
+//! The client side of an upstream request.
 
 use std::task::Poll;
 
@@ -16,16 +16,15 @@ use crate::{
     metrics::LocalCounter,
 };
 
-/// The client of a request that is being sent to an endpoint: the source of its body, and the one to be told of interim
-/// responses.
+/// The client side of a request that is being sent upstream: supplies the request body, and receives interim responses.
 pub(super) struct DownstreamBody<'a, C> {
     pub(super) body: BodyReader<'a, C>,
     pub(super) response_writer: &'a mut MessageWriter,
     pub(super) sent: &'a LocalCounter,
     pub(super) is_http10: bool,
-    /// The copy of the request for a mirror, if there is one.
+    /// The mirrored copy of the request, if there is one.
     pub(super) mirror: Option<&'a mut MirrorRequest>,
-    /// The filters of the request; `None`: the app has none.
+    /// The filter state of the request; `None` if the app has no filters.
     pub(super) filter_chain: Option<&'a mut FilterChain>,
 }
 
@@ -96,7 +95,7 @@ impl<C: Downstream> RequestSource for DownstreamBody<'_, C> {
             let options = ResponseOptions { upgrade: false, chunked: false, connection: None, date: &[] };
             headers::sanitize_response(response, &options);
             if C::IS_FRAMED {
-                // If this fails, reading from the client will tell.
+                // A failure here is detected by the next read from the client.
                 let _ignored = self.body.io.send_head(response, false);
                 return;
             }
@@ -122,7 +121,7 @@ impl<C: Downstream> RequestSource for DownstreamBody<'_, C> {
     }
 
     fn poll_flush_interim(&mut self, cx: &mut std::task::Context<'_>) -> Poll<()> {
-        // If this fails, reading from the client will tell.
+        // A failure here is detected by the next read from the client.
         self.response_writer.poll_write_head(cx, self.body.io, self.sent).map(drop)
     }
 }

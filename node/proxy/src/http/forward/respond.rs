@@ -1,4 +1,4 @@
-//! Answers the client: with the response of an endpoint, with a tunnel, or with the proxy's own words.
+//! Responds to the client: with an upstream response, a tunnel, or a local response.
 
 use std::{future::poll_fn, rc::Rc, task::Poll};
 
@@ -24,7 +24,7 @@ use crate::{
     log::Reason,
 };
 
-/// What follows the head of an endpoint's response.
+/// What follows the head of an upstream response: a body, or a tunnel.
 pub(super) enum ResponseKind {
     Body(UpstreamResponse, ResponsePlan),
     Tunnel(KeepAlive),
@@ -80,20 +80,20 @@ pub(super) fn response_headers<C: Downstream>(
     Ok(ResponseKind::Body(upstream_response, plan))
 }
 
-/// Which connections can be used again after a response, and how its body goes out.
+/// Which connections can be reused after a response, and how its body is sent.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ResponsePlan {
-    /// Whether the connection to the endpoint can carry another request, as far as the response says.
+    /// Whether the response allows the upstream connection to be reused.
     reuse_upstream: bool,
-    /// Whether the connection to the client can carry another request.
+    /// Whether the client connection can be reused.
     reuse_downstream: bool,
-    /// How the body is compressed on its way to the client; `None`: it is not.
+    /// The coding with which the body is compressed for the client; `None` if it is not compressed.
     content_coding: Option<ContentCoding>,
     /// Whether the response has no body.
     end_stream: bool,
 }
 
-/// Makes the head of a response ready for the client, and decides what becomes of both connections afterwards.
+/// Prepares the response head for the client, and decides whether the upstream and client connections are reused.
 fn write_head<C: Downstream>(
     connection: &Connection<C>,
     exchange: &mut Exchange,
@@ -105,10 +105,10 @@ fn write_head<C: Downstream>(
     let framing = headers::check_response(response, bodiless).map_err(ProxyError::Upstream)?;
     let is_http10 = request.is_http10();
     let coding = match &exchange.worker_config.local.generation.config.compression {
-        // A route that sets `Content-Encoding` itself knows better.
+        // A route that sets `Content-Encoding` itself takes precedence.
         Some(config) if !is_http10 && !exchange.sets_content_encoding() => {
-            // RFC 9110 §9.3.2: the answer to a HEAD has the fields that the answer to a GET would have, so the body of
-            // that one decides.
+            // RFC 9110 §9.3.2: a HEAD response has the same headers as a GET response, so the body that a GET would
+            // return decides.
             let body = if exchange.is_head { headers::check_response(response, false) } else { Ok(framing) };
             compress::choose(config, response, body.unwrap_or(framing), exchange.accept_encoding)
         }
@@ -120,8 +120,8 @@ fn write_head<C: Downstream>(
     };
     let has_length =
         matches!(framing, Framing::Length(_)) && content_coding.is_none() && !exchange.length_may_change;
-    // Decided only now, because it may have changed while the endpoint took its time. If the client was never asked for
-    // its body, it is unknown where its next request begins.
+    // Decided only now, because it may have changed while waiting for the endpoint. If the client never received `100
+    // Continue`, it is unknown where its next request starts.
     let closes = C::IS_FRAMED
         || exchange.max_requests_reached
         || exchange.close_requested
@@ -159,7 +159,7 @@ fn write_head<C: Downstream>(
         response.write_headers(out);
         out.extend_from_slice(b"\r\n");
     }
-    // In frames, trailers may follow a body of known length. The status of a gRPC call is one.
+    // In HTTP/2 and HTTP/3, trailers such as the gRPC status may follow a body of known length.
     let may_have_trailers = C::IS_FRAMED && response.framing().has_framed_body && !bodiless;
     let framing = if may_have_trailers { Framing::UntilClose } else { framing };
     download.begin_response(framing, 0);
@@ -171,8 +171,8 @@ fn write_head<C: Downstream>(
     Ok(ResponsePlan { reuse_upstream, reuse_downstream: !closes, content_coding, end_stream })
 }
 
-/// Carries the response to the client, and what is left of the request to the endpoint.
-#[expect(clippy::manual_async_fn, reason = "that has room for its arguments twice")]
+/// Streams the response body to the client, and the rest of the request body to the endpoint.
+#[expect(clippy::manual_async_fn, reason = "an async fn stores its arguments twice")]
 pub(super) fn stream_body<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
@@ -217,7 +217,7 @@ pub(super) fn stream_body<C: Downstream>(
         let abort = poll_fn(|cx| {
             let progress = transfer.poll(cx);
             if C::IS_FRAMED && progress.is_pending() && response.framing().has_framed_body {
-                // A stream of gRPC may wait for days, and its heads have gone out.
+                // A gRPC stream may stay open for days, so free its heads, which have already been sent.
                 (*request, *response) = Default::default();
                 transfer.request_writer.shrink(0);
             }
@@ -247,7 +247,7 @@ pub(super) fn stream_body<C: Downstream>(
             exchange.total_time = exchange.first_byte;
         }
         if let Some(log_record) = &mut exchange.log_record {
-            // What compression leaves is known only together with the head.
+            // The compressed size is known only as a total that includes the head.
             log_record.set_byte_counts(
                 upload.bytes(),
                 if compressor.is_some() { response_writer.bytes_written() } else { download.bytes() },
@@ -259,7 +259,7 @@ pub(super) fn stream_body<C: Downstream>(
         }
         let sent = upstream_response.upload;
         let is_request_consumed = (sent == UploadState::Done || sent != UploadState::AwaitingContinue && upload.discard_buffered(read_buf))
-        // After a CONNECT that was refused, bytes meant for the tunnel are no request.
+        // After a rejected CONNECT, bytes meant for the tunnel must not be parsed as a request.
         && (!exchange.is_connect || read_buf.is_empty());
         upstream_response.release(worker, plan.reuse_upstream);
         match (plan.reuse_downstream && is_request_consumed, exchange.close_requested && is_request_consumed)
@@ -271,7 +271,7 @@ pub(super) fn stream_body<C: Downstream>(
     }
 }
 
-/// Why the log says that a response ended. `broken`: what became of the connection because it is not complete.
+/// The access log's reason for the end of a response. `abort`: how the connection is closed if the response is incomplete.
 fn log_reason(abort: Option<&CloseAction>) -> Reason {
     match abort {
         None => Reason::Done,
@@ -281,7 +281,7 @@ fn log_reason(abort: Option<&CloseAction>) -> Reason {
     }
 }
 
-/// Passes on the 101, or the 2xx to a CONNECT, and turns both connections into a tunnel.
+/// Forwards the 101, or the 2xx to a CONNECT, and turns both connections into a tunnel.
 pub(super) async fn switch_protocols<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
@@ -289,7 +289,7 @@ pub(super) async fn switch_protocols<C: Downstream>(
     upstream_response: UpstreamResponse,
 ) -> Result<KeepAlive, ProxyError> {
     if !exchange.is_upgrade && bufs.response.status() == 101 {
-        return Err(ProxyError::Upstream("the endpoint changed the protocol unasked\n"));
+        return Err(ProxyError::Upstream("the endpoint switched protocols without an upgrade request\n"));
     }
     let worker_config = Rc::clone(&exchange.worker_config);
     let RequestBuffers { response, download, response_writer, auth_headers, .. } = bufs;
@@ -321,7 +321,7 @@ pub(super) async fn switch_protocols<C: Downstream>(
     };
     let idle_timeout = worker_config.local.generation.config.timeouts.tunnel;
     let generation_guard =
-        exchange.generation_guard.take().expect("a request is pinned until it is answered");
+        exchange.generation_guard.take().expect("a request holds its generation until the response is sent");
     let mut log_record = exchange.log_record.take();
     if let Some(log_record) = &mut log_record {
         log_record.start_tunnel(exchange.status, exchange.route, first_byte, exchange.start);
@@ -338,7 +338,7 @@ pub(super) async fn switch_protocols<C: Downstream>(
     Ok(KeepAlive::Close(CloseAction::Tunnel(Box::new(tunnel))))
 }
 
-/// Writes all of a message without a body. Returns why it could not, or `None`.
+/// Writes a fully buffered response to the client. Returns the close reason if that fails, and `None` on success.
 async fn flush_response<C: Downstream>(
     connection: &mut Connection<C>,
     worker_config: &WorkerConfig,
@@ -361,7 +361,7 @@ async fn flush_response<C: Downstream>(
     .await
 }
 
-/// Answers a request without an endpoint.
+/// Sends a response that the proxy generates itself: an error, an error page or a direct response.
 pub(super) async fn send_local_response<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
@@ -388,7 +388,7 @@ pub(super) async fn send_local_response<C: Downstream>(
     }
     let worker_config = Rc::clone(&exchange.worker_config);
     let RequestBuffers { request, upload, response_writer, .. } = bufs;
-    // Bytes behind a CONNECT may be meant for the tunnel, so none of them are read as a request.
+    // Bytes after a CONNECT may be meant for the tunnel, so none of them are parsed as a request.
     let is_request_consumed =
         !ends_connection && !exchange.is_connect && upload.discard_buffered(&mut connection.read_buf);
     let keep_alive = is_request_consumed
@@ -426,8 +426,8 @@ pub(super) async fn send_local_response<C: Downstream>(
     if keep_alive { KeepAlive::Reuse } else { KeepAlive::Close(CloseAction::Linger) }
 }
 
-/// Passes a local response through the filters: `page` if there is one, otherwise that of `refusal`. Returns what is sent
-/// instead of the latter. If a filter fails or responds itself, that replaces `refusal`.
+/// Passes a local response through the filters: `page` if there is one, otherwise the default response for `error`.
+/// Returns the response to send instead of that default. If a filter fails or responds itself, that replaces `error`.
 async fn filter_local_response<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,

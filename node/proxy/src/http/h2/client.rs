@@ -1,5 +1,5 @@
-//! One request to an endpoint in HTTP/2, made to look like a connection of its own: the counterpart of `stream`.
-//! Several requests share one connection, the [`ClientConn`], which has its own task.
+//! The HTTP/2 client. Adapts one upstream stream to the interface of a connection, as `stream` does for the server.
+//! Many requests share one [`ClientConn`], which has its own task.
 
 use std::{
     cell::RefCell,
@@ -32,20 +32,21 @@ mod websocket;
 pub(crate) use connection::ClientConn;
 use connection::SharedState;
 
-/// One request on a shared connection.
+/// One request on a multiplexed upstream connection.
 pub(crate) struct ClientStreamIo {
     state: Rc<RefCell<SharedState>>,
-    /// Where the stream is in its connection; `None`: the request is not sent yet.
+    /// The slot of the stream in its connection; `None` until the request is sent.
     slot: Option<usize>,
-    /// Whether the stream takes bytes of a body or a WebSocket.
+    /// Whether the stream is open for sending body or WebSocket data.
     is_sending: bool,
-    /// Whether the body waits because the endpoint takes no more of it for now.
+    /// Whether the request body is blocked by flow control or a full write buffer.
     is_blocked: bool,
-    /// What the client wants to read in the answer if it has asked for a WebSocket; `None` for other requests.
+    /// The `Sec-WebSocket-Accept` value that the downstream client expects; `None` unless the request is a WebSocket
+    /// handshake.
     websocket_accept: Option<String>,
-    /// Whether the stream carries a WebSocket by now.
+    /// Whether the stream has become a WebSocket tunnel.
     is_tunnel: bool,
-    /// The offset in the connection that [`ClientStreamIo::poll_delivered`] waits for.
+    /// The connection offset that [`ClientStreamIo::poll_delivered`] waits for.
     end_offset: Option<u64>,
 }
 
@@ -62,7 +63,7 @@ impl ClientStreamIo {
         }
     }
 
-    /// Whether the stream carries bytes both ways, for as long as the client and the endpoint like.
+    /// Whether the stream has become a bidirectional WebSocket tunnel.
     pub(crate) fn is_tunnel(&self) -> bool {
         self.is_tunnel
     }
@@ -78,7 +79,7 @@ impl ClientStreamIo {
         let has_body = framing.has_framed_body
             || head.has(KnownHeader::TransferEncoding)
             || framing.content_length.unwrap_or(0) > 0;
-        // The stream of a WebSocket stays open, and carries nothing before the answer.
+        // A WebSocket stream stays open, but carries no data before the response.
         self.slot = Some(streams.send_request(head, options, !has_body && !options.is_websocket)?);
         self.is_sending = has_body && !options.is_websocket;
         Ok(())
@@ -95,7 +96,7 @@ impl ClientStreamIo {
         Poll::Ready(Ok(()))
     }
 
-    /// Ready once the endpoint has read everything that was sent before the first call, or never will.
+    /// Ready once the endpoint has read everything that was sent before the first call, or the stream was reset.
     pub(crate) fn poll_delivered(&mut self, cx: &Context<'_>) -> Poll<()> {
         let Some(slot) = self.slot else { return Poll::Ready(()) };
         let streams = &mut self.state.borrow_mut().streams;
@@ -172,7 +173,7 @@ impl AsyncWrite for ClientStreamIo {
         Poll::Ready(Ok(()))
     }
 
-    /// Ends the own direction of a WebSocket. A body ends with its last frame.
+    /// Half-closes a WebSocket tunnel. A request body is ended by its last frame instead.
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.is_tunnel {
             true => self.get_mut().poll_send(cx, &[], Some(&[])).map_ok(drop),
@@ -181,9 +182,9 @@ impl AsyncWrite for ClientStreamIo {
     }
 }
 
-/// What is not complete when the stream is dropped ends with a reset (RFC 9113 §5.4.2).
+/// An incomplete stream is reset when it is dropped (RFC 9113 §5.4.2).
 impl UpstreamIo for ClientStreamIo {
-    /// A reset follows the data in order, so only the exit of the process can discard any.
+    /// RST_STREAM follows the data in order, so data can be lost only when the process exits.
     async fn wait_delivered(&mut self, worker: &Worker, timer: &Timer) {
         if worker.is_stopping() {
             let delivered = poll_fn(|cx| self.poll_delivered(cx));

@@ -1,4 +1,4 @@
-//! Follows the frames of a peer as far as clients and endpoints are alike (RFC 9113 §6).
+//! Frame handling that the HTTP/2 server and client have in common (RFC 9113 §6).
 
 use std::borrow::Cow;
 
@@ -17,43 +17,43 @@ use crate::{
     http::head::builder::{push_trailer, trim_value},
 };
 
-/// How often the largest list of fields may be exceeded before the whole connection ends.
+/// A header list that exceeds its size limit by this factor is a connection error instead of a stream error.
 const HARD_LIMIT_FACTOR: usize = 4;
-/// How many frames a list of fields may come in.
+/// Maximum number of frames (HEADERS and CONTINUATION) in one header block.
 const BLOCK_FRAMES_MAX: u32 = 64;
 
-/// What a connection remembers from one frame to the next.
+/// The decoding state that a connection keeps between frames.
 pub(super) struct FrameDecoder {
     pub(super) hpack: Decoder,
     pub(super) limits: Http2Limits,
-    /// A list of fields whose end has not come.
+    /// A header block that is still waiting for END_HEADERS.
     partial_block: Option<HeaderBlock<'static>>,
-    /// Whether the peer has heard of the settings of this side.
+    /// Whether the peer has acknowledged our SETTINGS frame.
     settings_acked: bool,
 }
 
-/// A compressed list of fields. It must be read in any case, because later ones may refer to it.
+/// An HPACK-encoded header block. It must always be decoded, because it may update the dynamic table.
 pub(super) struct HeaderBlock<'a> {
     pub(super) stream_id: u32,
-    /// Whether the message ends with the list.
+    /// Whether the HEADERS frame has the END_STREAM flag.
     pub(super) end_stream: bool,
-    /// Whether the stream is said to depend on itself (RFC 7540 §5.3.1).
+    /// Whether the priority information makes the stream depend on itself (RFC 7540 §5.3.1).
     pub(super) depends_on_itself: bool,
     pub(super) bytes: Cow<'a, [u8]>,
     frame_count: u32,
 }
 
-/// What is left to do about a frame.
+/// The result of decoding a frame, for the server or client to act on.
 pub(super) enum FrameEvent<'a> {
     Handled,
-    /// A part of a body has come.
+    /// The payload of a DATA frame, without padding.
     Data(&'a [u8]),
     Headers(HeaderBlock<'a>),
     /// The peer has reset the stream of the frame.
     Reset(Reason),
-    /// The peer has answered a PING.
+    /// The peer has acknowledged a PING.
     PingAck,
-    /// The peer ends the connection, and looks at no stream behind `last`.
+    /// The peer is closing the connection, and processes no stream above `last_stream_id`.
     GoAway {
         last_stream_id: u32,
         reason: Reason,
@@ -76,14 +76,14 @@ impl FrameDecoder {
         }
     }
 
-    /// Takes a frame for which [`is_valid_length`](super::frame::is_valid_length) holds.
+    /// Handles a frame that has passed [`is_valid_length`](super::frame::is_valid_length).
     pub(super) fn recv_frame<'a>(
         &mut self,
         frame: &Frame<'a>,
         mux: &mut Mux,
     ) -> Result<FrameEvent<'a>, H2Error> {
         let connection_error = Err(Reason::PROTOCOL_ERROR.into());
-        // RFC 9113 §6.10: nothing may come between the pieces of a list.
+        // RFC 9113 §6.10: no other frame may be interleaved with the frames of a header block.
         if self
             .partial_block
             .as_ref()
@@ -118,7 +118,7 @@ impl FrameDecoder {
                 return Ok(FrameEvent::GoAway { last_stream_id: u31_at(0)?, reason: u31_at(4)?.into() });
             }
             WINDOW_UPDATE => match u31_at(0)? {
-                // The other streams to an endpoint belong to other clients.
+                // Only a stream error upstream, because the other streams belong to other clients.
                 0 if is_stream_frame && mux.peer == Peer::Endpoint => return stream_error,
                 0 => return connection_error,
                 increment => mux.recv_window_update(frame.stream_id, increment)?,
@@ -138,7 +138,7 @@ impl FrameDecoder {
             return Ok(());
         }
         if std::mem::replace(&mut self.settings_acked, true) {
-            // Nothing was said that could be acknowledged again.
+            // Only one SETTINGS frame is ever sent, so a second ACK is invalid.
             return Err(Reason::PROTOCOL_ERROR.into());
         }
         self.hpack.set_max_table_size(self.limits.header_table_bytes as usize);
@@ -184,24 +184,24 @@ impl FrameDecoder {
         Ok(FrameEvent::Handled)
     }
 
-    /// The size from which on a list of fields is an attack.
+    /// Returns the size above which a header list is treated as an attack, in bytes.
     pub(super) fn hard_limit_bytes(&self) -> usize {
         (self.limits.header_list_bytes as usize).saturating_mul(HARD_LIMIT_FACTOR)
     }
 
-    /// Reads a list of fields that nobody wants.
+    /// Decodes a header block only to keep the dynamic table in sync.
     pub(super) fn discard_block(&mut self, block: &HeaderBlock<'_>) -> Result<(), H2Error> {
         Ok(self.hpack.decode(&block.bytes, |_, _| ())?)
     }
 
-    /// Reads trailers, and hands those that may be passed on to the stream at `place`.
+    /// Decodes trailers, and passes those that may be forwarded to the stream in `slot`.
     pub(super) fn recv_trailers(
         &mut self,
         block: &HeaderBlock<'_>,
         slot: usize,
         mux: &mut Mux,
     ) -> Result<(), H2Error> {
-        // RFC 9113 §8.1: trailers end their message.
+        // RFC 9113 §8.1: trailers must end the stream.
         let (mut lines, mut is_valid) = (Vec::new(), block.end_stream && !mux.is_recv_closed(slot));
         let max = self.limits.header_list_bytes as usize;
         let is_response = mux.peer == Peer::Endpoint;

@@ -1,43 +1,43 @@
-//! Counts frames that cost the proxy more than the client, and refuses frames whose size is wrong.
+//! Flood protection: limits control frames that cost the proxy more than the client, and rejects frames of invalid size.
 //!
-//! Frames that belong to real work are not counted. A client that measures its bandwidth with a PING for the data it
-//! gets (as grpc-go does), or gives up some calls beside those it waits for, is no flood, however long that goes on.
+//! Frames that accompany real work are not counted. A client that estimates its bandwidth with a PING for the data it
+//! receives (as grpc-go does), or cancels some requests while completing others, is never treated as a flood.
 //!
-//! Only frame headers (RFC 9113 §4.1) are looked at. Pure.
+//! Only frame headers (RFC 9113 §4.1) are inspected. Pure.
 
 use super::frame::{ACK, DATA, HEADER_BYTES, PING, RST_STREAM, SETTINGS, is_valid_length};
 use crate::config::Http2Limits;
 
-/// How long frames are counted before the counts begin at zero again, in milliseconds.
+/// Length of the window in which control frames are counted, in milliseconds.
 pub(crate) const WINDOW_MILLIS: u64 = 10_000;
-/// Length of the preface of a client, in bytes.
+/// Length of the client connection preface, in bytes.
 pub(crate) const PREFACE_BYTES: usize = 24;
-/// How many bytes of data in one frame allow one more PING, besides the one that each frame allows. A client that gets
-/// much data reads it in many pieces.
+/// Each non-empty DATA frame allows one PING, plus one more per this many bytes, because a client reads a large frame
+/// in several chunks.
 const BYTES_PER_PING: usize = 1024;
 
-/// Why a connection cannot go on.
+/// The flood limit or framing rule that a client has violated. It ends the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FloodError {
-    /// Too many requests were begun and given up at once (CVE-2023-44487).
+    /// Too many RST_STREAM frames (rapid reset, CVE-2023-44487).
     Resets,
-    /// Too many PING frames, which all want an answer (CVE-2019-9512).
+    /// Too many PING frames, each of which requires an ACK (CVE-2019-9512).
     Pings,
-    /// Too many SETTINGS frames, which all want an answer (CVE-2019-9515).
+    /// Too many SETTINGS frames, each of which requires an ACK (CVE-2019-9515).
     Settings,
-    /// The size of a frame is not one that its kind can have (RFC 9113 §6.3-§6.9).
+    /// The size of a frame is invalid for its type (RFC 9113 §6.3-§6.9).
     FrameSize,
     /// The first frame is not SETTINGS (RFC 9113 §3.4).
     NoSettings,
 }
 
-/// Finds the frames in bytes that arrive in pieces.
+/// Finds the frame headers in a byte stream that arrives in arbitrary chunks.
 struct FrameScanner {
-    /// The header of the next frame, as far as it has come.
+    /// The partially received header of the next frame.
     header: [u8; HEADER_BYTES],
-    /// How many bytes of `header` have come.
+    /// Number of bytes received into `header`.
     filled: usize,
-    /// How many bytes come before the next header: first the preface of a client, later payloads.
+    /// Bytes to skip before the next frame header: first the client preface, later a payload.
     skip: usize,
 }
 
@@ -46,7 +46,7 @@ impl FrameScanner {
         FrameScanner { header: [0; HEADER_BYTES], filled: 0, skip: preface }
     }
 
-    /// Takes the part of a payload that has come off the front of `bytes`.
+    /// Consumes and returns the payload bytes at the start of `bytes`.
     fn skip_payload<'a>(&mut self, bytes: &mut &'a [u8]) -> &'a [u8] {
         let (payload, rest) = bytes.split_at(self.skip.min(bytes.len()));
         self.skip -= payload.len();
@@ -54,8 +54,8 @@ impl FrameScanner {
         payload
     }
 
-    /// Takes the part of a header that has come off the front of `bytes`. Returns the kind and flags of the frame once
-    /// the header is complete; `skip` is then the size of the payload.
+    /// Consumes frame header bytes from the start of `bytes`. Returns the frame type and flags once the header is
+    /// complete; `skip` is then the payload size.
     fn read_header(&mut self, bytes: &mut &[u8]) -> Option<(u8, u8)> {
         let (taken, rest) = bytes.split_at((HEADER_BYTES - self.filled).min(bytes.len()));
         self.header[self.filled..self.filled + taken.len()].copy_from_slice(taken);
@@ -71,7 +71,7 @@ impl FrameScanner {
     }
 }
 
-/// The kinds of frames that are counted.
+/// The frame types that are rate limited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FloodCounter {
     Resets,
@@ -79,24 +79,24 @@ pub(crate) enum FloodCounter {
     Settings,
 }
 
-/// Counts the frames that a client sends.
+/// Rate limits the control frames that a client sends.
 pub(crate) struct FloodGuard {
     scanner: FrameScanner,
-    /// Whether the first frame has come.
+    /// Whether the first frame has been received.
     has_first_frame: bool,
-    /// When the counting began, in milliseconds; `None` before the first counted frame.
+    /// Start of the current window, in milliseconds; `None` before the first counted frame.
     window_start: Option<u64>,
-    /// How many resets, pings and settings were counted since then.
+    /// Number of resets, pings and settings counted in the current window.
     counts: [u32; 3],
     /// How many resets, pings and settings are allowed in [`WINDOW_MILLIS`].
     max: [u32; 3],
-    /// How many more resets, pings and settings are free because of work that was done, and how many can be saved up.
+    /// Resets, pings and settings that will not be counted because of completed work, and the cap on that credit.
     credits: [u32; 3],
     credits_max: [u32; 3],
 }
 
 impl FloodGuard {
-    /// Creates a meter for the bytes of a client from the first one on, the preface included.
+    /// Creates a guard that expects the client's bytes from the very start, including the preface.
     pub(crate) fn new(limits: &Http2Limits) -> FloodGuard {
         FloodGuard {
             scanner: FrameScanner::new(PREFACE_BYTES),
@@ -110,13 +110,13 @@ impl FloodGuard {
         }
     }
 
-    /// Allows `more` frames of a kind without counting them, because of work that was done.
+    /// Exempts `credit` more frames of a type from counting, in return for completed work.
     pub(crate) fn add_credit(&mut self, counter: FloodCounter, credit: u32) {
         let index = counter as usize;
         self.credits[index] = self.credits[index].saturating_add(credit).min(self.credits_max[index]);
     }
 
-    /// Looks at bytes from the client. `now`: the time in milliseconds.
+    /// Scans bytes received from the client. `now` is the time in milliseconds.
     pub(crate) fn scan(&mut self, mut bytes: &[u8], now: u64) -> Result<(), FloodError> {
         while !bytes.is_empty() {
             self.scanner.skip_payload(&mut bytes);
@@ -160,7 +160,7 @@ impl FloodGuard {
     }
 }
 
-/// How many PINGs a frame with this many bytes of data allows.
+/// Returns how many PINGs a DATA frame with this many bytes allows.
 pub(super) fn ping_credit_for(bytes: usize) -> u32 {
     if bytes == 0 { 0 } else { u32::try_from(1 + bytes / BYTES_PER_PING).unwrap_or(u32::MAX) }
 }
@@ -172,7 +172,7 @@ mod tests {
 
     fn frame(kind: u8, flags: u8, length: usize) -> Vec<u8> {
         let mut bytes = vec![0, 0, u8::try_from(length).unwrap(), kind, flags, 0, 0, 0, 1];
-        // A payload that looks like frames must not be taken for frames.
+        // A payload that looks like frame headers must not be parsed as frames.
         bytes.extend(std::iter::repeat_n(RST_STREAM, length));
         bytes
     }
@@ -188,7 +188,7 @@ mod tests {
         for chunk in [1, 2, 9, 10, bytes.len()] {
             let mut guard = FloodGuard::new(&Http2Limits::default());
             let got = bytes.chunks(chunk).try_for_each(|chunk| guard.scan(chunk, 1));
-            assert_eq!(got, want, "{frames:?} in pieces of {chunk}");
+            assert_eq!(got, want, "{frames:?} in chunks of {chunk}");
         }
     }
 
@@ -222,7 +222,7 @@ mod tests {
         guard.scan(&[&[0; PREFACE_BYTES][..], &frame(SETTINGS, 0, 0)].concat(), 0).unwrap();
         for _ in 0..1_000 {
             assert_eq!(guard.scan(&frame(RST_STREAM, 0, 4), 0), Ok(()));
-            // A call that was answered.
+            // A request that got its response.
             guard.add_credit(FloodCounter::Resets, 1);
         }
         for _ in 0..100 {

@@ -1,4 +1,4 @@
-//! The frames of HTTP/2 (RFC 9113 §4 and §6). Pure.
+//! HTTP/2 frame parsing and encoding (RFC 9113 §4 and §6). Pure.
 
 use h2::Reason;
 
@@ -17,17 +17,17 @@ pub(super) const ACK: u8 = 0x1;
 pub(super) const END_STREAM: u8 = 0x1;
 pub(super) const END_HEADERS: u8 = 0x4;
 pub(super) const PADDED: u8 = 0x8;
-/// Whether a priority stands before the fields of HEADERS.
+/// The PRIORITY flag of a HEADERS frame: priority information precedes the header block.
 pub(super) const PRIORITY_FLAG: u8 = 0x20;
 
-/// The bytes that a client begins with (RFC 9113 §3.4).
+/// The client connection preface (RFC 9113 §3.4).
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Length of a frame header, in bytes.
 pub(super) const HEADER_BYTES: usize = 9;
-/// Longest payload that the peer may send, in bytes, because no more was allowed (RFC 9113 §4.2).
+/// Maximum payload size that the peer may send, in bytes: the default of SETTINGS_MAX_FRAME_SIZE (RFC 9113 §4.2).
 const FRAME_BYTES_MAX: usize = 16 * 1024;
 
-/// What a mistake of the peer ends.
+/// A connection error, or a stream error with its stream ID (RFC 9113 §5.4).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum H2Error {
     Connection(Reason),
@@ -40,18 +40,19 @@ impl From<Reason> for H2Error {
     }
 }
 
-/// A frame that has come whole.
+/// A completely received frame.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Frame<'a> {
     pub(super) kind: u8,
     pub(super) flags: u8,
-    /// The stream; 0 = the connection.
+    /// The stream ID; 0 for the connection.
     pub(super) stream_id: u32,
     pub(super) payload: &'a [u8],
 }
 
 impl<'a> Frame<'a> {
-    /// The frame at the front of `bytes`, and its length with the header. `None`: it has not come whole.
+    /// Parses the frame at the start of `bytes`, and returns it with its length including the frame header. Returns
+    /// `None` if the frame is incomplete.
     pub(super) fn parse(bytes: &'a [u8]) -> Result<Option<(Frame<'a>, usize)>, H2Error> {
         let Some(header) = bytes.first_chunk::<HEADER_BYTES>() else { return Ok(None) };
         let [a, b, c, kind, flags, stream_id @ ..] = *header;
@@ -85,7 +86,7 @@ impl<'a> Frame<'a> {
     }
 }
 
-/// Whether a frame of this kind can have a payload of `size` bytes (RFC 9113 §6.3-§6.9).
+/// Whether a frame of this type may have a payload of `size` bytes (RFC 9113 §6.3-§6.9).
 pub(super) fn is_valid_length(kind: u8, flags: u8, size: usize) -> bool {
     match kind {
         PRIORITY => size == 5,
@@ -97,12 +98,12 @@ pub(super) fn is_valid_length(kind: u8, flags: u8, size: usize) -> bool {
     }
 }
 
-/// The number that `bytes` begin with, without the reserved bit.
+/// Reads a 31-bit integer from the start of `bytes`, ignoring the reserved bit.
 pub(super) fn read_u31(bytes: &[u8]) -> Option<u32> {
     bytes.first_chunk().map(|bytes| u32::from_be_bytes(*bytes) & u32::MAX >> 1)
 }
 
-/// Appends a frame. Its payload must not be longer than a frame can be.
+/// Appends a frame to `out`. The payload must not exceed the maximum frame size.
 pub(super) fn write_frame(out: &mut Vec<u8>, kind: u8, flags: u8, stream_id: u32, payload: &[u8]) {
     out.extend_from_slice(&encode_header(payload.len(), kind, flags, stream_id));
     out.extend_from_slice(payload);

@@ -1,6 +1,6 @@
-//! The compression of fields (RFC 7541): the table that both sides keep. Pure.
+//! HPACK header compression (RFC 7541): the tables that the encoder and decoder share. Pure.
 //!
-//! Neither direction allocates for a field, except for one that is added to the table.
+//! Neither direction allocates for a header, unless the header is inserted into the dynamic table.
 
 use std::collections::VecDeque;
 
@@ -10,12 +10,12 @@ mod encode;
 pub(super) use decode::{DecodeError, Decoder};
 pub(super) use encode::{Encoder, PseudoOptions};
 
-/// What an entry of the table costs beside its name and value, in bytes (RFC 7541 §4.1).
+/// Size of a table entry in addition to its name and value, in bytes (RFC 7541 §4.1).
 const ENTRY_OVERHEAD_BYTES: usize = 32;
-/// Size of a table before anybody has asked for another one, in bytes (RFC 9113 §6.5.2).
+/// The default of SETTINGS_HEADER_TABLE_SIZE, in bytes (RFC 9113 §6.5.2).
 const DEFAULT_TABLE_BYTES: usize = 4096;
 
-/// Entries that are always there, the first one with number 1 (RFC 7541 appendix A).
+/// The HPACK static table; its first entry has index 1 (RFC 7541 appendix A).
 #[rustfmt::skip]
 pub(super) const STATIC_TABLE: [(&str, &str); 61] = [
     (":authority", ""), (":method", "GET"), (":method", "POST"), (":path", "/"), (":path", "/index.html"),
@@ -33,19 +33,18 @@ pub(super) const STATIC_TABLE: [(&str, &str); 61] = [
     ("www-authenticate", ""),
 ];
 
-/// Fields that a connection has added to the fixed ones.
+/// The HPACK dynamic table of one direction of a connection (RFC 7541 §2.3.2).
 struct DynamicTable {
-    /// The latest one comes first.
+    /// The entries, newest first.
     entries: VecDeque<Entry>,
-    /// Size of all entries, and the largest it may become, in bytes.
+    /// The current size and the maximum size of the table, in bytes.
     size: usize,
     max: usize,
 }
 
 struct Entry {
-    /// The name, and the value behind it.
+    /// The name, followed by the value.
     bytes: Box<[u8]>,
-    /// Length of the name.
     name_len: usize,
 }
 
@@ -68,7 +67,7 @@ impl DynamicTable {
         DynamicTable { entries: VecDeque::new(), size: 0, max: DEFAULT_TABLE_BYTES }
     }
 
-    /// The field with this number.
+    /// Returns the header at this index, from the static or the dynamic table.
     fn get(&self, index: usize) -> Option<(&[u8], &[u8])> {
         let at = index.checked_sub(1)?;
         match STATIC_TABLE.get(at) {
@@ -77,7 +76,7 @@ impl DynamicTable {
         }
     }
 
-    /// Adds a field. One that is larger than the table only empties it (RFC 7541 §4.4).
+    /// Inserts an entry. An entry that is larger than the table only empties it (RFC 7541 §4.4).
     fn insert(&mut self, entry: Entry) {
         self.evict_to(self.max.saturating_sub(entry.size()));
         if entry.size() <= self.max {
@@ -91,7 +90,7 @@ impl DynamicTable {
         self.evict_to(max);
     }
 
-    /// Removes the oldest fields until the others need no more than `size` bytes.
+    /// Evicts the oldest entries until the table has at most `size` bytes.
     fn evict_to(&mut self, size: usize) {
         while self.size > size
             && let Some(oldest) = self.entries.pop_back()
@@ -109,7 +108,7 @@ mod tests {
     use crate::http::head::Head;
 
     proptest! {
-        /// Responses of a few origins that repeat themselves, to a client that changes its mind about the table.
+        /// Encodes a series of responses while the client keeps changing the table size.
         #[test]
         fn encoded_responses_round_trip(
             heads in proptest::collection::vec(

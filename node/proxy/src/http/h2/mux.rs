@@ -1,8 +1,8 @@
-//! What the streams of a connection share: the way to the peer, and how much each side may send (RFC 9113 §5).
+//! State that the streams of an HTTP/2 connection share: the write buffer, stream states and flow control (RFC 9113 §5).
 //!
-//! Connections of clients and connections to endpoints follow the same rules, but for the few that ask who the [`Peer`] is.
-//! Each stream lays its frames out in one buffer, which the task of the connection writes once all streams had their
-//! turn. A stream that has more to send than there is room for waits, and those that got nothing go first next time.
+//! The server and the client follow the same rules, except for a few that depend on the [`Peer`]. Streams append their
+//! frames to one buffer, which the connection task writes after all streams have run. A stream that runs out of send
+//! capacity blocks, and streams that sent nothing in one write cycle go first in the next.
 
 use std::{
     collections::VecDeque,
@@ -30,19 +30,19 @@ use crate::{
 mod recv;
 mod send;
 
-/// How many bytes may wait to be sent before bodies are held back.
+/// Number of unsent bytes at which DATA frames are held back.
 const WRITE_BUF_BYTES: usize = 256 * 1024;
-/// How many bytes may wait before nothing more is read from the peer. Only one that asks and does not listen gets there.
+/// Number of unsent bytes above which the server stops reading. Only a peer that sends without reading reaches it.
 const BACKLOG_BYTES_MAX: usize = 1024 * 1024;
-/// How many bytes a buffer may keep allocated.
+/// Maximum capacity that a scratch buffer keeps between uses, in bytes.
 pub(super) const RETAINED_BYTES_MAX: usize = 16 * 1024;
-/// The windows of both sides before anybody has changed them, in bytes (RFC 9113 §6.9.2).
+/// The default flow-control window, in bytes (RFC 9113 §6.9.2).
 const DEFAULT_WINDOW: i64 = 65_535;
-/// The largest window (RFC 9113 §6.9.1).
+/// The maximum flow-control window (RFC 9113 §6.9.1).
 const WINDOW_MAX: i64 = 0x7fff_ffff;
-/// How many mistakes of the peer may be answered with resets, beside one for each request.
+/// Maximum number of stream errors before the connection is closed. Each new stream offsets one.
 const STREAM_ERRORS_MAX: u32 = 1024;
-/// How many streams are remembered that ended here before the peer had ended them.
+/// Maximum number of locally reset streams that are remembered, so that frames still in flight can be ignored.
 const RECENTLY_RESET_MAX: usize = 256;
 
 /// The other side of a connection.
@@ -52,92 +52,93 @@ pub(super) enum Peer {
     Endpoint,
 }
 
-/// The streams of one connection, and the frames that wait to be sent on it.
+/// The streams of one connection, and its queue of outgoing frames.
 pub(super) struct Mux {
     pub(super) peer: Peer,
-    /// How many streams the peer takes at once.
+    /// The peer's SETTINGS_MAX_CONCURRENT_STREAMS.
     pub(super) peer_streams_max: u32,
-    /// Whether the peer takes WebSockets on streams (RFC 8441 §3).
+    /// Whether the peer has set SETTINGS_ENABLE_CONNECT_PROTOCOL, which allows WebSockets (RFC 8441 §3).
     pub(super) peer_supports_websockets: bool,
-    /// How many bytes have left since the connection began.
+    /// Total number of bytes written to the connection.
     written: u64,
-    /// Frames for the peer, and how many bytes of them have left. The buffer is lent only while there are any.
+    /// Outgoing frames, written up to `write_pos`. The buffer is returned to the pool whenever it is empty.
     write_buf: Vec<u8>,
     write_pos: usize,
     buffer_pool: Rc<WriteBufferPool>,
-    /// How many PINGs the peer may send because of these frames.
+    /// Number of PINGs that the peer may send in return for the frames sent to it.
     ping_credit: u32,
-    /// How many final responses have begun since this was last taken.
+    /// Number of final responses started since the counter was last taken.
     responses_started: u32,
     encoder: Encoder,
     streams: Slab<Stream>,
-    /// The numbers of the open streams in ascending order, each with its place in `streams`.
+    /// The IDs of the open streams in ascending order, each with its slot in `streams`.
     open: Vec<(u32, usize)>,
-    /// Streams that ended here while the peer may still be sending. What comes on them is skipped.
+    /// Locally reset streams on which the peer may still be sending. Their frames are ignored.
     recently_reset: VecDeque<u32>,
-    /// The latest stream that was begun.
+    /// The ID of the most recently started stream.
     last_stream_id: u32,
-    /// Whether later streams are skipped, because the peer was told so.
+    /// Whether the final GOAWAY was sent. Streams above `last_stream_id` are then ignored.
     goaway_sent: bool,
-    /// How many bytes of bodies the peer takes on all streams together, and on a new one.
+    /// The connection-level send window, and the initial send window of a stream, in bytes.
     send_window: i64,
     initial_send_window: i64,
-    /// Longest payload that the peer takes, in bytes.
+    /// The peer's SETTINGS_MAX_FRAME_SIZE, in bytes.
     max_frame_size: usize,
-    /// Counts how often the buffer was written.
+    /// The number of the current write cycle. It advances with each write that leaves the buffer less than half full.
     write_cycle: u32,
-    /// Streams that wait for room in the buffer or on the connection: those that got none in this turn, and the others.
+    /// Streams that wait for buffer space or the connection window: those that sent nothing in this write cycle, and
+    /// the others.
     blocked_starved: Vec<usize>,
     blocked: Vec<usize>,
-    /// How many bytes of bodies the peer may send on all streams together.
+    /// The connection-level receive window, in bytes.
     recv_window: i64,
     /// How many bytes the receive windows of all streams have grown by.
     growth: Reservation,
-    /// When this side sent its SETTINGS frame, and the round-trip time that the acknowledgement took.
+    /// When our SETTINGS frame was sent, and the round-trip time measured from its ACK.
     opened_at: Instant,
     rtt: Duration,
     limits: Http2Limits,
     stream_errors: u32,
-    /// The task of the connection.
+    /// The waker of the connection task.
     waker: Option<Waker>,
-    /// Whether that task looks at the buffer anyway, without being woken.
+    /// Whether the connection task will flush the buffer without being woken.
     is_awake: bool,
 }
 
-/// One request and its response.
+/// The state of one HTTP/2 stream.
 struct Stream {
     id: u32,
-    /// How many bytes of this side's body the peer takes. Less than nothing after it has thought better of it.
+    /// The send window, in bytes. It can be negative after the peer lowers its initial window.
     send_window: i64,
-    /// In which turn bytes of the body last went out, and how many.
+    /// The last write cycle in which the stream tried to send DATA, and the bytes it sent in that cycle.
     write_cycle: u32,
     cycle_bytes: usize,
     is_blocked: bool,
-    /// The rest of a body whose sender has left, and how much of it went out.
+    /// A buffered body that is still being sent after its task has finished, and how many bytes of it were sent.
     pending_body: Vec<u8>,
     pending_sent: usize,
-    /// Bytes of the peer's body that were not read yet.
+    /// Received body bytes that have not been read yet.
     recv_buf: VecDeque<u8>,
-    /// How many bytes the peer may send.
+    /// The receive window, in bytes.
     recv_window: i64,
     /// How many bytes were read since the last window update, and when that was.
     pending_window_update: i64,
     updated_at: Option<Instant>,
     /// How many bytes the receive window has grown by.
     growth: u32,
-    /// How many bytes the peer has announced and not sent.
+    /// Bytes of the peer's `content-length` that have not been received yet; `None` if it sent no length.
     content_length_left: Option<u64>,
-    /// Whether the client may end its body short of the announced length, because the rest is not wanted.
+    /// Whether the client may end its body short of its `content-length`, because the rest is not needed.
     may_truncate: bool,
-    /// The peer's trailers, as field lines.
+    /// The received trailers, as HTTP/1.1 header lines.
     trailers: Vec<u8>,
-    /// Whether the peer's message has come whole.
+    /// Whether END_STREAM was received.
     is_recv_closed: bool,
-    /// Whether this side's message was sent whole.
+    /// Whether END_STREAM was sent.
     is_send_closed: bool,
-    /// Whether the stream was reset, or its connection has ended.
+    /// Whether the stream was reset, or its connection has closed.
     is_reset: bool,
-    /// Whether nobody reads or writes the stream any more.
+    /// Whether the handle of the stream was dropped, so that no task reads or writes it any more.
     is_released: bool,
     waker: Option<Waker>,
 }
@@ -157,7 +158,7 @@ impl Stream {
 }
 
 impl Mux {
-    /// Begins a connection with the settings of this side (RFC 9113 §6.5.2).
+    /// Creates the state of a new connection and queues our SETTINGS frame (RFC 9113 §6.5.2).
     pub(super) fn new(peer: Peer, limits: Http2Limits, buffer_pool: Rc<WriteBufferPool>) -> Mux {
         let configured_window = i64::from(limits.connection_window_bytes);
         let mut mux = Mux {
@@ -195,7 +196,7 @@ impl Mux {
             (1_u16, limits.header_table_bytes),
             match peer {
                 Peer::Client => (3, limits.streams),
-                // Endpoints may not push.
+                // Disable server push.
                 Peer::Endpoint => (2, 0),
             },
             (4, limits.stream_window_bytes),
@@ -214,9 +215,9 @@ impl Mux {
         self.growth = reservation;
     }
 
-    // The task of the connection.
+    // Methods for the connection task.
 
-    /// Notes that the task of the connection runs.
+    /// Records that the connection task is being polled, and stores its waker.
     pub(super) fn begin_poll(&mut self, cx: &Context<'_>) {
         self.is_awake = true;
         if !self.waker.as_ref().is_some_and(|task| task.will_wake(cx.waker())) {
@@ -224,12 +225,13 @@ impl Mux {
         }
     }
 
-    /// Notes that the task of the connection goes to sleep. `is_blocked`: it is woken once more can be written.
+    /// Records that the connection task is about to yield. `is_blocked` means that it will be woken when the socket
+    /// becomes writable.
     pub(super) fn end_poll(&mut self, is_blocked: bool) {
         self.is_awake = is_blocked;
     }
 
-    /// Has the task of the connection run.
+    /// Wakes the connection task, unless it is going to run anyway.
     pub(super) fn wake(&mut self) {
         if !std::mem::replace(&mut self.is_awake, true)
             && let Some(task) = &self.waker
@@ -238,22 +240,22 @@ impl Mux {
         }
     }
 
-    /// The bytes that wait to be sent.
+    /// Returns the queued bytes that have not been written yet.
     pub(super) fn unsent(&self) -> &[u8] {
         &self.write_buf[self.write_pos..]
     }
 
-    /// How many bytes have left since the connection began.
+    /// Returns the total number of bytes written to the connection.
     pub(super) fn written(&self) -> u64 {
         self.written
     }
 
-    /// Returns how many bytes were written or wait to be.
+    /// Returns the total number of bytes written or queued for writing.
     pub(super) fn queued(&self) -> u64 {
         self.written + self.unsent().len() as u64
     }
 
-    /// Writes what the streams have laid out.
+    /// Writes the queued frames to `io`.
     pub(super) fn poll_flush(
         &mut self,
         cx: &mut Context<'_>,
@@ -268,7 +270,7 @@ impl Mux {
         Pin::new(io).poll_flush(cx)
     }
 
-    /// Notes that `n` bytes were sent.
+    /// Records that `n` bytes were written, and resumes blocked streams once the buffer has drained enough.
     pub(super) fn mark_written(&mut self, n: usize) {
         self.write_pos += n;
         self.written += n as u64;
@@ -286,17 +288,17 @@ impl Mux {
         }
     }
 
-    /// Whether the peer asks and does not listen.
+    /// Whether too much output has piled up, because the peer keeps sending without reading.
     pub(super) fn is_backlogged(&self) -> bool {
         self.unsent().len() > BACKLOG_BYTES_MAX
     }
 
-    /// How many PINGs the peer may send because of what it got since this was last asked.
+    /// Returns how many PINGs the peer may send in return for the frames queued since the last call.
     pub(super) fn take_ping_credit(&mut self) -> u32 {
         std::mem::take(&mut self.ping_credit)
     }
 
-    /// Returns how many final responses have begun since the last call.
+    /// Returns how many final responses have started since the last call.
     pub(super) fn take_responses_started(&mut self) -> u32 {
         std::mem::take(&mut self.responses_started)
     }
@@ -305,13 +307,14 @@ impl Mux {
         !self.open.is_empty()
     }
 
-    /// Tells the peer that the connection ends. Nothing is lost by that yet (RFC 9113 §6.8).
+    /// Announces a graceful shutdown: a GOAWAY with the maximum stream ID, which refuses no stream yet, followed by a
+    /// PING (RFC 9113 §6.8).
     pub(super) fn send_graceful_goaway(&mut self, ping: [u8; 8]) {
         self.send_goaway(u32::MAX >> 1, Reason::NO_ERROR);
         self.send_frame(PING, 0, 0, &ping);
     }
 
-    /// Tells the peer which of its streams was the last one. Later ones are skipped from now on.
+    /// Sends a GOAWAY with the last stream ID that was processed. Later streams are ignored from now on.
     pub(super) fn send_final_goaway(&mut self, reason: Reason) {
         self.goaway_sent = true;
         self.send_goaway(if self.peer == Peer::Client { self.last_stream_id } else { 0 }, reason);
@@ -334,7 +337,7 @@ impl Mux {
         self.streams.iter().for_each(|(_, stream)| stream.wake());
     }
 
-    /// Ends all streams with the connection.
+    /// Marks all streams as reset and wakes their tasks, because the connection is closing.
     pub(super) fn abort_streams(&mut self) {
         for (_, stream) in &mut self.streams {
             stream.is_reset = true;
@@ -343,7 +346,7 @@ impl Mux {
         self.open.clear();
     }
 
-    /// Makes sure that there is a buffer for frames.
+    /// Takes a write buffer from the pool if the connection has none.
     fn ensure_write_buf(&mut self) {
         if self.write_buf.capacity() == 0 {
             self.write_buf = self.buffer_pool.take();
@@ -357,28 +360,28 @@ impl Mux {
     }
 
     fn send_window_update(&mut self, id: u32, increment: i64) {
-        let increment = u32::try_from(increment).expect("it is part of a window");
+        let increment = u32::try_from(increment).expect("a window increment fits in u32");
         self.send_frame(WINDOW_UPDATE, 0, id, &increment.to_be_bytes());
     }
 
-    // What the peer says.
+    // Methods for received frames.
 
     pub(super) fn find(&self, id: u32) -> Option<usize> {
         let found = self.open.binary_search_by_key(&id, |(id, _)| *id);
         found.ok().map(|index| self.open[index].1)
     }
 
-    /// The number of the latest stream that is open.
+    /// Returns the highest ID among the open streams.
     pub(super) fn last_open_id(&self) -> Option<u32> {
         self.open.last().map(|(id, _)| *id)
     }
 
-    /// Whether a stream was never begun.
+    /// Whether a stream is idle, that is, was never opened (RFC 9113 §5.1).
     pub(super) fn is_idle(&self, id: u32) -> bool {
         id.is_multiple_of(2) || id > self.last_stream_id && !self.goaway_sent
     }
 
-    /// Whether nothing is to be said about what comes on a stream.
+    /// Whether frames for this stream, which is not open, are dropped without an error.
     pub(super) fn is_ignored(&self, id: u32) -> bool {
         if id > self.last_stream_id {
             self.goaway_sent
@@ -387,13 +390,13 @@ impl Mux {
         }
     }
 
-    /// Notes that a stream was begun. False if there are too many.
+    /// Records the ID of a new stream. Returns false if the limit on concurrent streams is reached.
     pub(super) fn begin_stream(&mut self, id: u32) -> bool {
         self.last_stream_id = id;
         self.open.len() < usize::try_from(self.limits.streams).unwrap_or(usize::MAX)
     }
 
-    /// Opens a stream. `announced`: the length of its body, if the peer has said it.
+    /// Opens a stream and returns its slot. `content_length` is the length of the peer's body, if it declared one.
     pub(super) fn open_stream(
         &mut self,
         id: u32,
@@ -427,14 +430,14 @@ impl Mux {
         slot
     }
 
-    /// Ends a stream that the peer has reset.
+    /// Closes a stream that the peer has reset.
     pub(super) fn recv_reset(&mut self, id: u32) {
         if let Some(slot) = self.find(id) {
             self.abort_stream(slot);
         }
     }
 
-    /// Answers a mistake on a stream with a reset. Too many of them end the connection.
+    /// Sends RST_STREAM for a stream error. Too many stream errors become a connection error.
     pub(super) fn handle_stream_error(&mut self, id: u32, reason: Reason) -> Result<(), H2Error> {
         self.stream_errors += 1;
         if self.stream_errors > STREAM_ERRORS_MAX {
@@ -464,7 +467,7 @@ impl Mux {
         }
     }
 
-    /// Follows a setting of the peer (RFC 9113 §6.5.2).
+    /// Applies one of the peer's settings (RFC 9113 §6.5.2).
     pub(super) fn apply_setting(&mut self, id: u16, value: u32) -> Result<(), H2Error> {
         match (id, value) {
             (1, _) => self.encoder.set_max_table_size(usize::try_from(value).unwrap_or(usize::MAX)),
@@ -497,14 +500,14 @@ impl Mux {
         self.send_frame(SETTINGS, ACK, 0, &[]);
     }
 
-    /// Measures the round-trip time, now that the peer has acknowledged the settings of this side.
+    /// Measures the round-trip time when the peer acknowledges our SETTINGS frame.
     pub(super) fn on_settings_ack(&mut self) {
         self.rtt = self.opened_at.elapsed();
     }
 
-    // What the streams do.
+    // Methods for stream tasks.
 
-    /// Ready once the peer waits for nothing more on a stream.
+    /// Ready once the stream was reset or the connection has closed.
     pub(super) fn poll_reset(&mut self, slot: usize, cx: &Context<'_>) -> Poll<()> {
         let stream = &mut self.streams[slot];
         if stream.is_reset {
@@ -514,7 +517,7 @@ impl Mux {
         Poll::Pending
     }
 
-    /// Ends a stream with a reset, unless it has ended.
+    /// Resets a stream, unless it is already closed.
     pub(super) fn reset_stream(&mut self, slot: usize, reason: Reason) {
         let Stream { id, is_reset, is_send_closed, is_recv_closed, .. } = self.streams[slot];
         if is_reset || is_send_closed && is_recv_closed {
@@ -528,7 +531,7 @@ impl Mux {
         self.close_stream(slot);
     }
 
-    /// Refuses a stream that was not opened, because there are too many.
+    /// Sends REFUSED_STREAM for a stream that exceeds the limit on concurrent streams.
     pub(super) fn refuse_stream(&mut self, id: u32) {
         self.send_reset(id, Reason::REFUSED_STREAM);
         self.ignore_stream(id);
@@ -538,7 +541,7 @@ impl Mux {
         self.send_frame(RST_STREAM, 0, id, &u32::from(reason).to_be_bytes());
     }
 
-    /// Skips what the peer may still send on a stream.
+    /// Ignores the frames that the peer may still send on a reset stream.
     fn ignore_stream(&mut self, id: u32) {
         if self.recently_reset.len() == RECENTLY_RESET_MAX {
             self.recently_reset.pop_front();
@@ -546,7 +549,7 @@ impl Mux {
         self.recently_reset.push_back(id);
     }
 
-    /// Notes that nobody reads or writes a stream any more. One that is not complete is reset.
+    /// Releases a stream whose handle was dropped. A buffered body is still sent; any other incomplete stream is reset.
     pub(super) fn release_stream(&mut self, slot: usize) {
         let stream = &mut self.streams[slot];
         stream.waker = None;
@@ -555,7 +558,7 @@ impl Mux {
             return;
         }
         let reason = match self.peer {
-            // RFC 9113 §8.1: behind a complete response, a client is only told that the rest of its request is not needed.
+            // RFC 9113 §8.1: after a complete response, NO_ERROR only signals that the rest of the request is not needed.
             Peer::Client if stream.is_send_closed => Reason::NO_ERROR,
             Peer::Client => Reason::INTERNAL_ERROR,
             Peer::Endpoint => Reason::CANCEL,
@@ -571,7 +574,7 @@ impl Mux {
         }
     }
 
-    /// Takes a stream out of the open ones.
+    /// Removes a stream from the list of open streams.
     fn close_stream(&mut self, slot: usize) {
         let id = self.streams[slot].id;
         if let Ok(index) = self.open.binary_search_by_key(&id, |(id, _)| *id) {

@@ -1,4 +1,4 @@
-//! Turns the frames of a client into requests, and says which of its mistakes ends what.
+//! Turns a client's frames into requests, and classifies its protocol violations as stream or connection errors.
 
 use h2::Reason;
 
@@ -16,41 +16,41 @@ use crate::{
     worker::buffers::ObjectPool,
 };
 
-/// The PING by which this side finds out that the client has heard that the connection ends.
+/// Payload of the PING that follows the first GOAWAY. Its ACK proves that the client has received the GOAWAY.
 pub(super) const GOAWAY_PING: [u8; 8] = *b"flotilla";
-/// The PING that follows the last response. Its acknowledgement proves that the client has read all of it.
+/// Payload of the PING that follows the last response. Its ACK proves that the client has read the whole response.
 pub(super) const LAST_PING: [u8; 8] = *b"finished";
-/// How many empty frames of data a client may send, beside one for each that is not empty.
+/// Maximum number of empty DATA frames that a client may send. Each non-empty frame offsets one.
 const EMPTY_FRAMES_MAX: u32 = 100;
 
 pub(super) struct RequestReceiver {
     decoder: FrameDecoder,
-    /// Room for the cookies of a request.
+    /// Scratch buffer for joining the `cookie` headers of a request.
     cookies: Vec<u8>,
     empty_frames: u32,
 }
 
-/// What a frame is to the connection.
+/// The result of a client's frame, for the connection task to act on.
 pub(super) enum ServerEvent {
     Handled,
     Request(NewStream),
-    /// A request was refused, because too many are open.
+    /// A request was refused because too many streams are open.
     Refused,
-    /// The client has heard that the connection ends.
+    /// The client has acknowledged the PING that follows the first GOAWAY.
     GoAwayAcked,
     /// The client has acknowledged [`LAST_PING`].
     LastPingAcked,
-    /// The client will begin no more requests.
+    /// The client has sent GOAWAY, and will start no more requests.
     GoAway(Reason),
 }
 
-/// A request whose head has come.
+/// A request stream whose head has been received.
 pub(super) struct NewStream {
     pub(super) stream_id: u32,
-    /// Where the stream is in the [`Mux`].
+    /// The slot of the stream in the [`Mux`].
     pub(super) slot: usize,
     pub(super) buffers: Box<RequestBuffers>,
-    /// Whether the head is one.
+    /// The result of validating the request head.
     pub(super) head_result: Result<(), MalformedHead>,
 }
 
@@ -59,7 +59,8 @@ impl RequestReceiver {
         RequestReceiver { decoder: FrameDecoder::new(limits), cookies: Vec::new(), empty_frames: 0 }
     }
 
-    /// Takes a frame. Its size was checked by the [`FloodGuard`](super::flood::FloodGuard), where its kind has only one.
+    /// Handles a frame. For frame types of fixed size, the [`FloodGuard`](super::flood::FloodGuard) has already checked
+    /// the size.
     pub(super) fn recv_frame(
         &mut self,
         frame: &Frame<'_>,
@@ -91,7 +92,7 @@ impl RequestReceiver {
         mux.recv_data(frame.stream_id, data, frame.payload.len(), end_stream)
     }
 
-    /// Takes the head or the trailers of a request.
+    /// Handles a header block: the head or the trailers of a request.
     fn recv_headers(
         &mut self,
         block: &HeaderBlock<'_>,
@@ -110,7 +111,7 @@ impl RequestReceiver {
             self.decoder.discard_block(block)?;
             return Ok(ServerEvent::Handled);
         }
-        // RFC 9113 §5.1.1: clients begin odd streams, one after the other.
+        // RFC 9113 §5.1.1: client-initiated streams have odd, increasing IDs.
         if stream_id.is_multiple_of(2) || !mux.is_idle(stream_id) {
             return Err(Reason::PROTOCOL_ERROR.into());
         }
@@ -149,7 +150,7 @@ mod tests {
     };
 
     proptest! {
-        /// Frames that are nearly right, in any order: whatever they do, nothing panics and no stream is left behind.
+        /// Almost valid frames in any order cause no panic and leak no stream.
         #[test]
         fn arbitrary_frames_are_accepted_or_rejected(
             frames in proptest::collection::vec(

@@ -1,7 +1,7 @@
-//! One HTTP/2 stream of a client, made to look like a connection.
+//! Adapts one downstream HTTP/2 stream to the interface of a connection.
 //!
-//! Everything that holds for a request in HTTP/1.1 therefore holds for one in HTTP/2: the same checks, limits,
-//! deadlines, routes and counts. Heads are handed over as lists of fields and bodies as they are; nothing becomes text.
+//! An HTTP/2 request therefore goes through the same checks, limits, deadlines, routes and metrics as an HTTP/1.1
+//! request. Heads are passed as header lists and bodies as plain bytes; nothing is serialized as HTTP/1.1.
 
 use std::{
     cell::RefCell,
@@ -27,18 +27,18 @@ use crate::{
     worker::{Worker, clock::Timer},
 };
 
-/// Longest head of an answer that the proxy gives itself, in bytes as text.
+/// Maximum size of the head of a response that the proxy generates itself, in bytes of HTTP/1.1 text.
 const LOCAL_HEAD_BYTES_MAX: usize = 64 * 1024;
 /// How long the rest of a request is discarded after its response, before the stream is reset. It is short, because
 /// browsers report the response only once their upload has ended.
 const DISCARD_TIME_MAX: Duration = Duration::from_secs(2);
-/// How many bytes are discarded at most: more than a client can send before it sees the response.
+/// Maximum number of request bytes to discard. It is more than a client can send before it receives the response.
 const DISCARD_BYTES_MAX: u64 = 2 * GROWN_BYTES_MAX;
 
-/// One stream of a client's HTTP/2 connection.
+/// One stream of a downstream HTTP/2 connection.
 pub(crate) struct StreamIo {
     mux: Rc<RefCell<Mux>>,
-    /// Where the stream is in `mux`.
+    /// The slot of the stream in `mux`.
     slot: usize,
     stream_id: u32,
     send_state: SendState,
@@ -47,7 +47,7 @@ pub(crate) struct StreamIo {
     has_responded: bool,
 }
 
-/// The part of the response that comes next.
+/// The part of the response that is sent next.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SendState {
     Head,
@@ -69,7 +69,6 @@ impl StreamIo {
         }
     }
 
-    /// The number of the stream.
     pub(super) fn stream_id(&self) -> u32 {
         self.stream_id
     }
@@ -84,8 +83,8 @@ impl StreamIo {
         self.mux.borrow().is_receiving(self.slot)
     }
 
-    /// Discards the rest of a request that has its response, within bounds. RFC 9113 §8.1 allows an immediate
-    /// RST_STREAM(NO_ERROR), but curl 7 drops a response that it reads together with the reset.
+    /// Discards the rest of a request whose response was already sent, up to a time and size limit. RFC 9113 §8.1
+    /// allows an immediate RST_STREAM(NO_ERROR), but curl 7 drops a response that it reads together with the reset.
     pub(super) async fn discard_request(&self, worker: &Worker, timer: &Timer) {
         let mut discarded = 0;
         let discard = poll_fn(|cx| {
@@ -100,7 +99,7 @@ impl StreamIo {
             worker.clock.timeout_at(timer, worker.clock.after(DISCARD_TIME_MAX), discard).await;
     }
 
-    /// Refuses a malformed request with a reset (RFC 9113 §8.1.1).
+    /// Rejects a malformed request with RST_STREAM (RFC 9113 §8.1.1).
     pub(super) fn reject(mut self, reason: Reason) {
         self.send_state = SendState::Done;
         self.mux.borrow_mut().reset_stream(self.slot, reason);
@@ -111,7 +110,7 @@ impl Downstream for StreamIo {
     const IS_FRAMED: bool = true;
     const VERSION: Option<&'static str> = Some("HTTP/2.0");
 
-    /// The future lives on the heap, so that a stream whose response goes on for long does not keep its memory.
+    /// Boxes the future, so that its memory is freed before a long-running response body is streamed.
     fn maybe_box<F: Future>(future: F) -> impl Future<Output = F::Output> {
         Box::pin(future)
     }
@@ -124,7 +123,7 @@ impl Downstream for StreamIo {
     }
 
     async fn wait_delivered(&mut self, _: &Worker, _: &Timer) {
-        // A reset goes behind everything else that was sent.
+        // Nothing to wait for: RST_STREAM is queued after everything that was already sent.
     }
 
     fn into_stream(self) -> Option<Stream> {
@@ -161,7 +160,7 @@ impl Downstream for StreamIo {
     }
 }
 
-/// Leaves the stream to itself. A response that is not complete is reset.
+/// Releases the stream, and resets it if the response is incomplete.
 impl Drop for StreamIo {
     fn drop(&mut self) {
         self.mux.borrow_mut().release_stream(self.slot);

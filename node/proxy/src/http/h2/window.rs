@@ -11,12 +11,12 @@ use std::time::Duration;
 pub(super) const GROWN_BYTES_MAX: u64 = 8 << 20;
 /// The round-trip time that is assumed until the peer has acknowledged the SETTINGS frame.
 pub(super) const INITIAL_RTT: Duration = Duration::from_millis(100);
-/// A window is updated each time that one part in this many has been read.
+/// A WINDOW_UPDATE is sent each time `1 / UPDATES_PER_WINDOW` of the window has been read.
 pub(super) const UPDATES_PER_WINDOW: i64 = 4;
-/// A grown window is also updated after this time, so that the sender to a slow reader sees progress.
+/// A grown window is also updated after this interval, so that the sender makes progress even with a slow reader.
 pub(super) const UPDATE_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
-/// What was read from a stream since its last window update.
+/// A measurement of the bytes read from a stream since its last window update.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sample {
     pub(super) bytes: u64,
@@ -34,8 +34,8 @@ pub(super) fn next_size(size: u64, initial: u64, sample: Sample) -> u64 {
     let needed = u64::try_from(2 * product).unwrap_or(u64::MAX).min(GROWN_BYTES_MAX);
     let needed = needed.min(remaining.unwrap_or(u64::MAX));
     if needed < size / 4 {
-        // Announced credit cannot be revoked, so a window shrinks by returning less than was read. A sample that only
-        // includes the wait for one round trip does not get here.
+        // Advertised credit cannot be revoked, so a window shrinks by returning less than was read. A sample that only
+        // includes the wait for one round trip does not reach this branch.
         size.saturating_sub(bytes / 2).max(initial)
     } else {
         size.max(needed)

@@ -1,4 +1,4 @@
-//! Streams of a client that carry no requests: its settings, and instructions for the compression (RFC 9114 §6.2).
+//! A client's unidirectional streams: the control stream and the QPACK encoder and decoder streams (RFC 9114 §6.2).
 
 use std::{cell::Cell, rc::Rc};
 
@@ -15,20 +15,20 @@ const PUSH: u64 = 1;
 const ENCODER: u64 = 2;
 const DECODER: u64 = 3;
 
-/// Largest SETTINGS frame, in bytes. Known ones have about thirty.
+/// Maximum size of a SETTINGS frame, in bytes. Known clients send about thirty.
 const SETTINGS_BYTES_MAX: u64 = 4096;
-/// Largest piece that is taken from a stream at once, in bytes.
+/// Maximum number of bytes to read from a stream at once.
 const CHUNK_BYTES: usize = 4096;
 
-/// The streams that a client may open only once.
+/// Tracks which of the control, QPACK encoder and QPACK decoder streams the client has opened. Each is allowed once.
 #[derive(Default)]
 pub(super) struct ControlStreams([Cell<bool>; 3]);
 
-/// Why the connection must end: the code, and a text for those who look for the reason.
+/// A connection error: the error code and the reason phrase.
 type H3Error = (VarInt, &'static str);
 
-/// Reads one stream to its end, and closes the connection if the client breaks a rule there. If the connection has ended
-/// already, that changes nothing.
+/// Reads a unidirectional stream to its end, and closes the connection on a protocol violation. Closing has no effect
+/// if the connection is already closed.
 pub(super) async fn read_uni_stream(
     mut stream: RecvStream,
     connection: Connection,
@@ -47,7 +47,7 @@ async fn dispatch_stream(
 ) -> Result<(), H3Error> {
     let mut start = Vec::new();
     let kind = loop {
-        // A stream may end before it has a kind.
+        // A stream may end before its type is received.
         if !fill_buf(stream, data).await {
             return Ok(());
         }
@@ -60,30 +60,30 @@ async fn dispatch_stream(
         CONTROL => 0,
         ENCODER => 1,
         DECODER => 2,
-        PUSH => return Err((error_code::STREAM_CREATION_ERROR, "a client cannot push")),
+        PUSH => return Err((error_code::STREAM_CREATION_ERROR, "client opened a push stream")),
         _ => {
-            // RFC 9114 §9: what is unknown is left alone. The client hears that nobody reads it.
+            // RFC 9114 §9: unknown stream types are ignored. STOP_SENDING signals that the stream is not read.
             let _closed = stream.stop(error_code::STREAM_CREATION_ERROR);
             return Ok(());
         }
     };
     if control_streams.0[slot].replace(true) {
-        return Err((error_code::STREAM_CREATION_ERROR, "a second stream of a kind that there is once"));
+        return Err((error_code::STREAM_CREATION_ERROR, "duplicate control or QPACK stream"));
     }
     match kind {
         CONTROL => read_control_stream(stream, data).await?,
         ENCODER => read_encoder_stream(stream, data).await?,
-        // With an empty table there is nothing that the client could tell of it.
+        // The decoder stream is discarded, because responses do not use the dynamic table.
         _ => {
             while fill_buf(stream, data).await {
                 data.clear();
             }
         }
     }
-    Err((error_code::CLOSED_CRITICAL_STREAM, "a stream has ended that the connection needs"))
+    Err((error_code::CLOSED_CRITICAL_STREAM, "critical stream closed"))
 }
 
-/// Waits for bytes. False: there are no more.
+/// Waits until `data` is not empty. Returns false if the stream has ended or failed.
 async fn fill_buf(stream: &mut RecvStream, data: &mut Bytes) -> bool {
     while data.is_empty() {
         match stream.read_chunk(CHUNK_BYTES, true).await {
@@ -106,12 +106,12 @@ async fn read_control_stream(stream: &mut RecvStream, data: &mut Bytes) -> Resul
                 (frames::SETTINGS, false) => return Err((error_code::EXCESSIVE_LOAD, "too many settings")),
                 (_, false) => return Err((error_code::MISSING_SETTINGS, "the first frame is not SETTINGS")),
                 (frames::SETTINGS | frames::DATA | frames::HEADERS | frames::PUSH_PROMISE, true) => {
-                    return Err((error_code::FRAME_UNEXPECTED, "a frame where it cannot be"));
+                    return Err((error_code::FRAME_UNEXPECTED, "unexpected frame on the control stream"));
                 }
                 (kind, true) if frames::RESERVED_H2_TYPES.contains(&kind) => {
-                    return Err((error_code::FRAME_UNEXPECTED, "a frame of HTTP/2"));
+                    return Err((error_code::FRAME_UNEXPECTED, "reserved HTTP/2 frame type"));
                 }
-                // A client says with these what it thinks of pushes, which there are none of, and of priorities.
+                // Other frames are ignored. They concern priorities, or server push, which is never used.
                 (_, true) => {}
             }
         }
@@ -126,7 +126,8 @@ async fn read_control_stream(stream: &mut RecvStream, data: &mut Bytes) -> Resul
     Ok(())
 }
 
-/// Checks settings (RFC 9114 §7.2.4). None of them changes what is sent: responses use no table.
+/// Validates a SETTINGS payload (RFC 9114 §7.2.4). No setting changes what is sent, because responses do not use the
+/// dynamic table.
 fn validate_settings(mut settings: &[u8]) -> Result<(), H3Error> {
     let mut seen = Vec::new();
     while !settings.is_empty() {
@@ -136,24 +137,24 @@ fn validate_settings(mut settings: &[u8]) -> Result<(), H3Error> {
             Some(number)
         };
         let (Some(id), Some(_)) = (next(), next()) else {
-            return Err((error_code::FRAME_ERROR, "a setting breaks off"));
+            return Err((error_code::FRAME_ERROR, "truncated SETTINGS frame"));
         };
-        // These belong to HTTP/2.
+        // Identifiers 2 to 5 are reserved, because HTTP/2 uses them.
         if seen.contains(&id) || (2..=5).contains(&id) {
-            return Err((error_code::SETTINGS_ERROR, "a setting that cannot be there"));
+            return Err((error_code::SETTINGS_ERROR, "duplicate or reserved setting"));
         }
         seen.push(id);
     }
     Ok(())
 }
 
-/// Reads instructions for the table. It has no room, so the only one that can be right says just that.
+/// Reads the QPACK encoder stream. The dynamic table is disabled, so the only valid instruction sets its capacity to 0.
 async fn read_encoder_stream(stream: &mut RecvStream, data: &mut Bytes) -> Result<(), H3Error> {
-    /// RFC 9204 §4.3.1: the capacity becomes 0.
+    /// The Set Dynamic Table Capacity instruction with a capacity of 0 (RFC 9204 §4.3.1).
     const SET_CAPACITY_ZERO: u8 = 0x20;
     while fill_buf(stream, data).await {
         if data.iter().any(|byte| *byte != SET_CAPACITY_ZERO) {
-            return Err((error_code::QPACK_ENCODER_STREAM_ERROR, "a table that was not offered"));
+            return Err((error_code::QPACK_ENCODER_STREAM_ERROR, "QPACK dynamic table is disabled"));
         }
         data.clear();
     }
@@ -168,7 +169,7 @@ mod tests {
     fn settings_must_be_complete_pairs_with_unique_ids() {
         for (settings, want) in [
             (&[][..], None),
-            // The largest list of fields, and a setting that means nothing.
+            // SETTINGS_MAX_FIELD_SECTION_SIZE and a GREASE setting.
             (&[6, 0x44, 0, 0x21, 9], None),
             (&[6, 1, 6, 1], Some(error_code::SETTINGS_ERROR)),
             (&[4, 1], Some(error_code::SETTINGS_ERROR)),

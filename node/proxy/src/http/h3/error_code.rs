@@ -1,4 +1,4 @@
-//! Codes with which streams and connections of HTTP/3 end (RFC 9114 §8.1, RFC 9204 §6).
+//! HTTP/3 and QPACK error codes for streams and connections (RFC 9114 §8.1, RFC 9204 §6).
 
 use quinn::VarInt;
 

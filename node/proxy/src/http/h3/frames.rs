@@ -1,4 +1,4 @@
-//! The frames of HTTP/3 (RFC 9114 §7), found in bytes that arrive in pieces. Pure.
+//! Incremental parsing of HTTP/3 frames (RFC 9114 §7). Pure.
 
 use bytes::{Buf, Bytes};
 
@@ -9,13 +9,14 @@ pub(super) const SETTINGS: u64 = 4;
 pub(super) const PUSH_PROMISE: u64 = 5;
 pub(super) const GOAWAY: u64 = 7;
 pub(super) const MAX_PUSH_ID: u64 = 13;
-/// Kinds of HTTP/2 that HTTP/3 does not have. A client that sends them has mixed up the two (§7.2.8).
+/// Frame types that exist only in HTTP/2. Receiving one is a connection error (RFC 9114 §7.2.8).
 pub(super) const RESERVED_H2_TYPES: [u64; 4] = [2, 6, 8, 9];
 
-/// Longest header of a frame: two numbers.
+/// Maximum length of a frame header: two variable-length integers.
 const HEADER_BYTES_MAX: usize = 16;
 
-/// Reads the number that `bytes` begin with, and returns how many bytes it has (RFC 9000 §16). `None`: it is not whole.
+/// Reads a variable-length integer from the start of `bytes` (RFC 9000 §16), and returns it with its encoded length.
+/// Returns `None` if it is incomplete.
 pub(super) fn read_varint(bytes: &[u8]) -> Option<(u64, usize)> {
     let first = *bytes.first()?;
     let length = 1 << (first >> 6);
@@ -24,7 +25,7 @@ pub(super) fn read_varint(bytes: &[u8]) -> Option<(u64, usize)> {
     Some((number, length))
 }
 
-/// Appends a number below 2^62.
+/// Appends a variable-length integer, which must be below 2^62.
 pub(super) fn write_varint(number: u64, out: &mut Vec<u8>) {
     let bytes = number.to_be_bytes();
     let (length_bits, skip) = match number {
@@ -37,29 +38,29 @@ pub(super) fn write_varint(number: u64, out: &mut Vec<u8>) {
     out.extend_from_slice(&bytes[skip + 1..]);
 }
 
-/// The place in a stream of frames.
+/// The state of frame parsing on one QUIC stream.
 #[derive(Default)]
 pub(super) struct FrameReader {
-    /// The header of the next frame, as far as it has come.
+    /// The partially received header of the next frame.
     header: [u8; HEADER_BYTES_MAX],
-    /// How many bytes of `header` have come.
+    /// Number of bytes received into `header`.
     filled: usize,
-    /// Kind of the current frame.
+    /// The type of the current frame.
     pub(super) kind: u64,
-    /// How many bytes of the current frame are still to come.
+    /// Payload bytes of the current frame that have not been consumed yet.
     pub(super) payload_left: u64,
 }
 
 impl FrameReader {
-    /// Whether a stream may end here.
+    /// Whether the reader is between two frames, where a stream may end.
     pub(super) fn is_at_boundary(&self) -> bool {
         self.filled == 0 && self.payload_left == 0
     }
 
-    /// Takes the header of a frame off the front of `bytes`. True once it is whole: `kind` and `left` are then those of
-    /// the frame.
+    /// Consumes frame header bytes from the start of `bytes`. Returns true once the header is complete; `kind` and
+    /// `payload_left` then describe the new frame.
     pub(super) fn read_header(&mut self, bytes: &mut Bytes) -> bool {
-        debug_assert_eq!(self.payload_left, 0, "the frame before has ended");
+        debug_assert_eq!(self.payload_left, 0, "the previous frame must be consumed first");
         while bytes.has_remaining() {
             self.header[self.filled] = bytes.get_u8();
             self.filled += 1;
@@ -74,7 +75,7 @@ impl FrameReader {
         false
     }
 
-    /// Takes the part of the current frame that has come off the front of `bytes`, at most `max` bytes.
+    /// Splits at most `max` payload bytes of the current frame off the start of `bytes`.
     pub(super) fn take_payload(&mut self, bytes: &mut Bytes, max: usize) -> Bytes {
         let left = usize::try_from(self.payload_left).unwrap_or(usize::MAX);
         let taken = bytes.split_to(left.min(bytes.len()).min(max));
@@ -102,7 +103,7 @@ mod tests {
             write_varint(want, &mut out);
             assert_eq!(out, bytes);
         }
-        assert_eq!(read_varint(&[0x40, 0x25]), Some((37, 2)), "a longer form than needed is fine");
+        assert_eq!(read_varint(&[0x40, 0x25]), Some((37, 2)), "a non-minimal encoding is valid");
     }
 
     #[test]
@@ -126,7 +127,7 @@ mod tests {
                     }
                 }
             }
-            assert_eq!(got, sent, "in pieces of {chunk_size}");
+            assert_eq!(got, sent, "in chunks of {chunk_size}");
             assert!(frames.is_at_boundary());
         }
     }

@@ -19,7 +19,8 @@ use crate::{
 /// The type of a frame, its declared length, and as much of its payload as the stream has.
 type Frame = (u64, u64, Vec<u8>);
 
-/// Checks that a stream has the same frames in chunks of any size as quinn's integer decoder finds in the whole input.
+/// Checks that parsing a stream in chunks of any size yields the same frames as parsing it whole with quinn's varint
+/// decoder.
 pub fn h3_frames(data: &[u8]) {
     let mut choices = Choices(data);
     let (chunk_bytes, read_bytes) = (1 + choices.below(40), 1 + choices.below(256));
@@ -56,7 +57,7 @@ fn split_frames(mut stream: &[u8]) -> (Vec<Frame>, bool) {
     (found, true)
 }
 
-/// Decodes an integer with quinn, and checks that both encoders write it alike.
+/// Decodes a varint with quinn, and checks that both encoders produce the same bytes for it.
 fn varint(stream: &mut &[u8]) -> Option<u64> {
     let number = VarInt::decode(stream).ok()?;
     let (mut ours, mut theirs) = (Vec::new(), Vec::new());
@@ -66,8 +67,8 @@ fn varint(stream: &mut &[u8]) -> Option<u64> {
     Some(number.into_inner())
 }
 
-/// Compares the QPACK decoder with the reference decoder, on a field section as trailers and as a request. What was
-/// accepted must also survive our encoder.
+/// Compares the QPACK decoder with the reference decoder, decoding a field section as trailers and as a request.
+/// Accepted trailers must also round-trip through our encoder.
 pub fn qpack(data: &[u8]) {
     let mut choices = Choices(data);
     let max = choices.pick(&[4096, 64 * 1024, 256]);

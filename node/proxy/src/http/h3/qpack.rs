@@ -1,7 +1,7 @@
-//! Lists of fields, as QPACK writes them (RFC 9204 §4.5). Pure.
+//! QPACK encoding and decoding of header blocks (RFC 9204 §4.5). Pure.
 //!
-//! Only the static table is used. A table that grows with the connection would save some bytes of later requests, but
-//! a lost packet would then hold up requests that are complete.
+//! Only the static table is used. A dynamic table would save some bytes on later requests, but a lost packet could then
+//! block requests that have arrived completely.
 
 use std::borrow::Cow;
 
@@ -18,33 +18,33 @@ use super::{
     static_table::{STATIC_TABLE, name_index},
 };
 
-/// What a field costs beside its name and value, for the limit on lists of fields (RFC 9114 §4.2.2).
+/// Size of a header in addition to its name and value, for the header list size limit (RFC 9114 §4.2.2).
 const HEADER_OVERHEAD_BYTES: usize = 32;
 
-/// Why a list of fields was refused.
+/// Why a header block was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum QpackError {
-    /// The compression is wrong, or uses a table that was not offered. Nothing on the connection can be believed.
+    /// The encoding is invalid or refers to the dynamic table, which is disabled. This is a connection error.
     Compression,
-    /// The fields are no message of HTTP (RFC 9114 §4.1.2).
+    /// The headers do not form a valid HTTP message (RFC 9114 §4.1.2).
     Malformed,
-    /// The list is longer than the limit.
+    /// The header list exceeds the size limit.
     TooLarge,
 }
 
-/// Name and value.
+/// The name and value of a decoded header.
 type DecodedHeader<'a> = (Cow<'a, [u8]>, Cow<'a, [u8]>);
 
-/// The part of a list that has not been read.
+/// The unread part of a header block.
 struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
-    /// Reads a number whose first byte has `bits` bits for it.
+    /// Reads an integer with a prefix of `bits` bits.
     fn read_int(&mut self, bits: u32) -> Option<usize> {
         usize::try_from(prefix_int::decode(&mut self.0, bits)?).ok()
     }
 
-    /// Reads a string whose first byte has `bits` bits for the length, and before them one that says how it is coded.
+    /// Reads a string literal whose length has a prefix of `bits` bits, preceded by the Huffman flag.
     fn read_string(&mut self, bits: u32) -> Option<Cow<'a, [u8]>> {
         let is_huffman = self.0.first()? >> bits & 1 == 1;
         let length = self.read_int(bits)?;
@@ -53,8 +53,8 @@ impl<'a> Reader<'a> {
         if is_huffman { Some(huffman::decode(string)?.into()) } else { Some(string.into()) }
     }
 
-    /// Reads an entry of the static table, whose number has `bits` bits in the first byte. The bit before them is set if
-    /// the entry is of this table.
+    /// Reads a table index with a prefix of `bits` bits, and returns the static table entry. The bit before the prefix
+    /// must be set, which selects the static table.
     fn read_static_entry(&mut self, bits: u32) -> Option<(&'static str, &'static str)> {
         let is_static = self.0.first()? >> bits & 1 == 1;
         let entry = self.read_int(bits)?;
@@ -62,14 +62,14 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Reads a list, and hands over its fields one by one. `max`: the largest list, in bytes.
+/// Decodes a header block, and calls `on_header` for each header. `max` is the header list size limit, in bytes.
 fn decode(
     block: &[u8],
     max: usize,
     mut on_header: impl FnMut(&[u8], &[u8]) -> Result<(), QpackError>,
 ) -> Result<(), QpackError> {
     let mut reader = Reader(block);
-    // The list must not depend on entries that were inserted, because none can be.
+    // The Required Insert Count must be 0, because the dynamic table is disabled.
     let required_insert_count = reader.read_int(8).ok_or(QpackError::Compression)?;
     // RFC 9204 §4.5.1.2: without insertions, the sign bit makes the base negative, which is invalid.
     let is_base_negative = reader.0.first().is_some_and(|first| first & 0x80 != 0);
@@ -99,16 +99,16 @@ fn decode(
     Ok(())
 }
 
-/// The fields of a request that say what it is for.
+/// The pseudo-headers of a request.
 #[derive(Default)]
 struct PseudoHeaders {
     method: Option<Method>,
     scheme: Option<String>,
     authority: Option<String>,
     path: Option<PathAndQuery>,
-    /// The path as it came, if the `http` crate has no room for it.
+    /// The path as received, if the `http` crate cannot represent it.
     raw_path: Option<HeaderValue>,
-    /// The protocol that an extended CONNECT asks for (RFC 9220).
+    /// Whether the request has the `:protocol` of an extended CONNECT (RFC 9220).
     has_protocol: bool,
 }
 
@@ -144,7 +144,7 @@ impl PseudoHeaders {
         }
     }
 
-    /// Checks what must be there together (RFC 9114 §4.3.1).
+    /// Checks that the required pseudo-headers are present (RFC 9114 §4.3.1), and builds the method and URI.
     fn into_method_and_uri(self) -> Result<(Method, Uri), QpackError> {
         let PseudoHeaders { method: Some(method), scheme, authority, path, raw_path: _, has_protocol } = self
         else {
@@ -174,12 +174,12 @@ impl PseudoHeaders {
     }
 }
 
-/// Reads the head of a request.
+/// Decodes the head of a request.
 pub(super) fn decode_request(block: &[u8], max: usize) -> Result<request::Parts, QpackError> {
     let (mut pseudo, mut header_map) = (PseudoHeaders::default(), HeaderMap::new());
     decode(block, max, |name, value| {
         if name.first() == Some(&b':') {
-            // RFC 9114 §4.3: they come before all other fields.
+            // RFC 9114 §4.3: pseudo-headers must precede all regular headers.
             return if header_map.is_empty() {
                 pseudo.insert(name, value)
             } else {
@@ -197,7 +197,7 @@ pub(super) fn decode_request(block: &[u8], max: usize) -> Result<request::Parts,
     Ok(parts)
 }
 
-/// Reads trailers.
+/// Decodes a trailer section.
 pub(super) fn decode_trailers(block: &[u8], max: usize) -> Result<HeaderMap, QpackError> {
     let mut fields = HeaderMap::new();
     decode(block, max, |name, value| append_header(&mut fields, name, value))?;
@@ -215,12 +215,12 @@ fn append_header(fields: &mut HeaderMap, name: &[u8], value: &[u8]) -> Result<()
     Ok(())
 }
 
-/// Returns the `Content-Length` of a request, if it has a single one.
+/// Returns the first `Content-Length` of a request, if it is a number.
 pub(super) fn content_length(fields: &HeaderMap) -> Option<u64> {
     fields.get(header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 
-/// Appends a field. Its name goes in lower case.
+/// Appends a header with its name in lower case.
 fn encode_header(name: &[u8], value: &[u8], out: &mut Vec<u8>) {
     let mut scratch = [0; 64];
     let name = lowercase_name(name, &mut scratch);
@@ -242,18 +242,18 @@ fn encode_header(name: &[u8], value: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(value);
 }
 
-/// Appends the list of fields of a response.
+/// Appends the header block of a response. Connection-specific headers are omitted.
 pub(super) fn encode_response(head: &Head, out: &mut Vec<u8>) {
     out.extend_from_slice(&[0, 0]);
     let status = head.status();
-    let digit = |n: u16| b'0' + u8::try_from(n % 10).expect("it is one digit");
+    let digit = |n: u16| b'0' + u8::try_from(n % 10).expect("a digit fits in u8");
     encode_header(b":status", &[digit(status / 100), digit(status / 10), digit(status)], out);
     for field in head.iter().filter(|field| !field.kind.is_connection_specific()) {
         encode_header(field.name, field.value, out);
     }
 }
 
-/// Appends a list of trailers, which come as field lines.
+/// Appends the header block for trailers, which are given as HTTP/1.1 header lines.
 pub(super) fn encode_trailers(lines: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(&[0, 0]);
     for (name, value) in parse_lines(lines) {
@@ -275,7 +275,7 @@ mod tests {
         out
     }
 
-    /// The request as method, target and fields, or why it is refused.
+    /// Returns the decoded method, target and headers as text, or the error.
     fn check(fields: &[(&str, &str)]) -> Result<String, QpackError> {
         let parts = decode_request(&encode_block(fields), MAX)?;
         let mut text = format!("{} {}", parts.method, parts.uri);
@@ -322,7 +322,7 @@ mod tests {
             check(&[(":method", "CONNECT"), (":authority", "a"), (":path", "/")]),
             Err(QpackError::Malformed)
         );
-        // Capital letters, which `encode_header` does not write.
+        // An upper-case name, which `encode_header` never writes.
         let mut capital = encode_block(&get);
         capital.extend_from_slice(&[0x21, b'X', 1, b'1']);
         assert_eq!(decode_request(&capital, MAX).err(), Some(QpackError::Malformed));
@@ -344,16 +344,16 @@ mod tests {
         for invalid in [
             &[][..],
             &[0],
-            // It depends on an insertion.
+            // The Required Insert Count is not 0.
             &[2, 0, 0x80],
-            // Its base is negative.
+            // The base is negative.
             &[0, 0x80, 0xd1],
-            // Entries of the other table, before and behind the base.
+            // Dynamic table references, relative and post-base.
             &[0, 0, 0x80],
             &[0, 0, 0x40, 0],
             &[0, 0, 0x10],
             &[0, 0, 0x00, 0],
-            // There is no entry 99, and the rest breaks off.
+            // Index 99 does not exist, and the other two blocks are truncated.
             &[0, 0, 0xff, 36],
             &[0, 0, 0x51, 0x0b, b'/'],
             &[0, 0, 0x51, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff],

@@ -1,4 +1,4 @@
-//! The static table of QPACK (RFC 9204 appendix A): fields that go as a number.
+//! The QPACK static table (RFC 9204 appendix A).
 
 #[rustfmt::skip]
 pub(super) const STATIC_TABLE: [(&str, &str); 99] = [
@@ -36,7 +36,7 @@ pub(super) const STATIC_TABLE: [(&str, &str); 99] = [
     ("x-frame-options", "deny"), ("x-frame-options", "sameorigin"),
 ];
 
-/// Where the fields of a usual response begin in the table.
+/// Returns the index of the first static table entry for a common response header name.
 pub(super) fn name_index(name: &[u8]) -> Option<usize> {
     Some(match name {
         b":status" => 24,

@@ -1,6 +1,6 @@
-//! One HTTP/3 request of a client, made to look like a connection, as one of HTTP/2 is.
+//! Adapts one downstream HTTP/3 request stream to the interface of a connection, as is done for HTTP/2.
 //!
-//! The same code therefore answers it: the same checks, limits, deadlines, routes and counts hold.
+//! The same code therefore handles the request, with the same checks, limits, deadlines, routes and metrics.
 
 use std::{
     future::poll_fn,
@@ -38,22 +38,22 @@ use crate::{
     },
 };
 
-/// Largest piece that is taken from a stream at once, in bytes.
+/// Maximum number of bytes to read from a stream at once.
 const CHUNK_BYTES: usize = 64 * 1024;
-/// Largest piece of a body that is copied behind the header of its frame, so that both are handed over together.
+/// Maximum size of a body chunk that is copied after its frame header, so that both are written together.
 const COPY_MAX: usize = 4 * 1024;
-/// Largest trailer section, in bytes.
+/// Maximum size of a trailer section, in bytes.
 const TRAILER_BYTES_MAX: usize = 8 * 1024;
-/// Longest head of an answer that the proxy gives itself, in bytes as text.
+/// Maximum size of the head of a response that the proxy generates itself, in bytes of HTTP/1.1 text.
 const LOCAL_HEAD_BYTES_MAX: usize = 64 * 1024;
-/// How long a client may pause in a request body that is being discarded. Then it is asked to stop sending.
+/// How long a client may pause in a request body that is being discarded, before STOP_SENDING is sent.
 const DISCARD_PAUSE_MAX: Duration = Duration::from_secs(5);
-/// Largest response whose delivery is not waited for: it leaves at once, and is repeated at once if it is lost.
+/// Maximum size of a response whose delivery is not awaited: it is sent at once, and retransmitted at once if lost.
 const SMALL_RESPONSE_BYTES: u64 = 12 * 1024;
-/// How long a broken response may take to be delivered before the reset, which overtakes what was not sent yet.
+/// How long an incomplete response gets for delivery before the stream is reset, which discards unsent data.
 const RESET_DELAY: Duration = Duration::from_millis(300);
 
-/// One request of a client's HTTP/3 connection.
+/// One request stream of a downstream HTTP/3 connection.
 pub(crate) struct StreamIo {
     input: RecvHalf,
     output: SendHalf,
@@ -63,16 +63,16 @@ pub(crate) struct StreamIo {
     window_share: WindowShare,
 }
 
-/// Why a request cannot be read on.
+/// An error while reading a request.
 #[derive(Debug)]
 pub(super) enum RequestError {
-    /// The client has ended the request or the connection.
+    /// The client has reset the stream or closed the connection.
     Aborted,
-    /// Nothing more on the connection can be believed. It was closed.
+    /// A connection error occurred, and the connection was closed.
     Connection,
     /// The request is malformed (RFC 9114 §4.1.2).
     Malformed,
-    /// The head is longer than the limit.
+    /// The head or the trailers exceed the size limit.
     TooLarge,
 }
 
@@ -95,26 +95,26 @@ impl From<RequestError> for io::Error {
     }
 }
 
-/// The part of a request that comes next.
+/// The part of a request that is expected next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RecvState {
     Head,
     Body,
-    /// The trailers were read: only the end may follow.
+    /// The trailers were read, so only the end of the stream may follow.
     End,
     Done,
 }
 
-/// What was found in a request.
+/// The next item read from a request stream.
 enum RecvEvent {
-    /// Bytes of the body, the next ones in `data`.
+    /// Body bytes are available at the start of `data`.
     Data,
-    /// A list of fields.
+    /// A complete QPACK-encoded header block.
     Headers(Vec<u8>),
     End,
 }
 
-/// The request as it arrives.
+/// The receiving half of a request stream.
 struct RecvHalf {
     recv: RecvStream,
     connection: Connection,
@@ -122,27 +122,27 @@ struct RecvHalf {
     data: Bytes,
     frames: FrameReader,
     state: RecvState,
-    /// The list of fields that is being received.
+    /// The header block that is being received.
     header_block: Vec<u8>,
-    /// Largest list of fields, in bytes as it comes.
+    /// Maximum size of a header block, in bytes.
     header_list_max: usize,
     trailers: Option<HeaderMap>,
-    /// How many bytes of the body the client has announced and not sent; `None`: it has not said.
+    /// Bytes of the `content-length` that no DATA frame has covered yet; `None` if the client sent no length.
     content_length_left: Option<u64>,
 }
 
-/// The response as it leaves.
+/// The sending half of a request stream.
 struct SendHalf {
     send: SendStream,
     state: SendState,
-    /// Bytes that are to be sent before anything else: heads, and small pieces of the body.
+    /// Bytes to write before anything else: frame headers, header blocks and small body chunks.
     write_buf: Vec<u8>,
     write_pos: usize,
-    /// How many bytes of the current frame of data are still to be written.
+    /// Payload bytes of the current DATA frame that have not been written yet.
     payload_left: u64,
-    /// How many bytes were written.
+    /// Total number of bytes written to the stream.
     bytes_written: u64,
-    /// Ready once the client wants nothing more.
+    /// Completes when the client sends STOP_SENDING or the connection closes.
     stop_future: Option<Pin<Box<dyn Future<Output = ()>>>>,
 }
 
@@ -150,7 +150,7 @@ struct SendHalf {
 enum SendState {
     Head,
     Body,
-    /// Everything is in `front` or was written, and the stream ends behind it.
+    /// The whole response is in `write_buf` or was written. The stream is finished after the flush.
     Finishing,
     Done,
 }
@@ -186,13 +186,13 @@ impl StreamIo {
         StreamIo { input, output, is_head: false, has_responded: false, window_share }
     }
 
-    /// The place of the request among those of the connection.
+    /// Returns the index of this stream among the request streams of the connection.
     pub(super) fn index(&self) -> u32 {
         u32::try_from(self.input.recv.id().index()).unwrap_or(u32::MAX)
     }
 
-    /// Reads the head of the request. Ready once it is also known whether the request has a body, which is the second
-    /// result.
+    /// Reads the request head into `head`. Ready once it is also known whether the request has a body, which is the
+    /// returned value.
     pub(super) fn poll_head(
         &mut self,
         cx: &mut Context<'_>,
@@ -210,8 +210,8 @@ impl StreamIo {
             self.is_head = parts.method == Method::HEAD;
             *head = Some(parts);
         }
-        // Nearly always the end comes with the head. If it does not, a method that rarely has a body waits for it: an
-        // endpoint might not like a request that only might have one.
+        // The FIN nearly always arrives with the head. If not, a method that rarely has a body waits for it, because an
+        // endpoint might reject such a request with a body of unknown length.
         let wait_for_fin =
             head.as_ref().is_some_and(|head| matches!(head.method, Method::GET | Method::HEAD));
         let has_body = match input.poll_next(cx)? {
@@ -233,15 +233,15 @@ impl StreamIo {
         self.has_responded
     }
 
-    /// Ends a malformed request (RFC 9114 §4.1.2).
+    /// Rejects a malformed request by aborting both directions of the stream (RFC 9114 §4.1.2).
     pub(super) fn reject(&mut self, code: VarInt) {
         self.output.reset(code);
         self.input.state = RecvState::Done;
         let _closed = self.input.recv.stop(code);
     }
 
-    /// Whether nothing has to be waited for: the request has ended, and the response was sent and is so small that the
-    /// client has it.
+    /// Whether there is nothing left to wait for: the request has ended, and the response was written and is small
+    /// enough to count as delivered.
     pub(super) fn is_finished(&mut self) -> bool {
         if self.input.is_awaiting_fin() {
             let _end = self.input.poll_next(&mut Context::from_waker(Waker::noop()));
@@ -251,7 +251,7 @@ impl StreamIo {
             && self.output.bytes_written <= SMALL_RESPONSE_BYTES
     }
 
-    /// Returns the number of bytes of the response body that were written.
+    /// Returns the number of response bytes that were written, including headers and framing.
     pub(super) fn bytes_sent(&self) -> u64 {
         self.output.bytes_written
     }
@@ -301,8 +301,8 @@ impl StreamIo {
 }
 
 impl RecvHalf {
-    /// Finds the next thing in the request. Bytes of a body stay in `data`, and count as a part of the frame until they
-    /// are taken.
+    /// Reads the next item of the request. Body bytes stay in `data`, and count as part of the current frame until they
+    /// are consumed.
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<RecvEvent, RequestError>> {
         loop {
             if self.state == RecvState::Done {
@@ -335,7 +335,7 @@ impl RecvHalf {
                 Ok(None) => {
                     let previous = std::mem::replace(&mut self.state, RecvState::Done);
                     if !self.frames.is_at_boundary() {
-                        return Poll::Ready(Err(self.close(error_code::FRAME_ERROR, b"a frame breaks off")));
+                        return Poll::Ready(Err(self.close(error_code::FRAME_ERROR, b"truncated frame")));
                     }
                     if previous == RecvState::Head
                         || self.content_length_left.is_some_and(|remaining| remaining > 0)
@@ -364,12 +364,12 @@ impl RecvHalf {
         }
     }
 
-    /// Whether all that the client has announced is here, but not the end of the stream.
+    /// Whether DATA frames have covered the whole `content-length`, but the stream has not ended yet.
     fn is_awaiting_fin(&self) -> bool {
         self.state == RecvState::Body && self.content_length_left == Some(0)
     }
 
-    /// Checks that a frame may stand where it begins (RFC 9114 §4.1, §7.2).
+    /// Checks that the frame whose header was just read is allowed at this point (RFC 9114 §4.1, §7.2).
     fn validate_frame(&mut self) -> Result<(), RequestError> {
         let is_allowed = match self.frames.kind {
             frames::HEADERS => matches!(self.state, RecvState::Head | RecvState::Body),
@@ -382,7 +382,7 @@ impl RecvHalf {
             kind => !frames::RESERVED_H2_TYPES.contains(&kind),
         };
         if !is_allowed {
-            return Err(self.close(error_code::FRAME_UNEXPECTED, b"a frame where it cannot be"));
+            return Err(self.close(error_code::FRAME_UNEXPECTED, b"unexpected frame on a request stream"));
         }
         match self.frames.kind {
             frames::HEADERS if self.frames.payload_left > self.header_list_max as u64 => {
@@ -392,7 +392,7 @@ impl RecvHalf {
                 .content_length_left
                 .map(|remaining| remaining.checked_sub(self.frames.payload_left))
             {
-                // More than the client has announced.
+                // The body is longer than its `content-length`.
                 Some(None) => Err(RequestError::Malformed),
                 remaining => {
                     self.content_length_left = remaining.flatten();
@@ -417,18 +417,18 @@ impl RecvHalf {
 
     fn handle_qpack_error(&self, error: QpackError) -> RequestError {
         if error == QpackError::Compression {
-            self.close(error_code::QPACK_DECOMPRESSION_FAILED, b"the fields cannot be read");
+            self.close(error_code::QPACK_DECOMPRESSION_FAILED, b"failed to decode the header block");
         }
         error.into()
     }
 
-    /// Closes the connection because of an error that concerns all of it.
+    /// Closes the connection with a connection error.
     fn close(&self, code: VarInt, reason: &[u8]) -> RequestError {
         self.connection.close(code, reason);
         RequestError::Connection
     }
 
-    /// Reads bytes of the body; none at its end.
+    /// Reads bytes of the body. Reads zero bytes at the end of the body.
     fn poll_read(&mut self, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         loop {
             match ready!(self.poll_next(cx))? {
@@ -444,7 +444,7 @@ impl RecvHalf {
 }
 
 impl SendHalf {
-    /// Writes what must go first.
+    /// Writes the buffered bytes, and finishes the stream if the response is complete.
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.write_pos < self.write_buf.len() {
             let write = pin!(self.send.write(&self.write_buf[self.write_pos..])).poll(cx);
@@ -460,13 +460,13 @@ impl SendHalf {
         self.write_pos = 0;
         if self.state == SendState::Finishing {
             self.state = SendState::Done;
-            // This fails only if the client has ended the stream.
+            // This fails only if the stream is already closed.
             let _closed = self.send.finish();
         }
         Poll::Ready(Ok(()))
     }
 
-    /// Writes at once as much as there is room for; the rest goes with what comes next.
+    /// Writes as much of the buffer as possible without waiting. The rest is sent with the next write.
     fn flush(&mut self) -> io::Result<()> {
         match self.poll_flush(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(result) => result,
@@ -486,7 +486,7 @@ impl SendHalf {
         frames::write_varint(length as u64, &mut self.write_buf);
     }
 
-    /// Appends a list of fields.
+    /// Queues a HEADERS frame with the header block that `write` encodes.
     fn queue_headers(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         let mut block = Vec::with_capacity(256);
         write(&mut block);
@@ -539,7 +539,7 @@ impl SendHalf {
     fn reset(&mut self, code: VarInt) {
         if self.state != SendState::Done {
             self.state = SendState::Done;
-            // This fails only if the client has ended the stream.
+            // This fails only if the stream is already closed.
             let _closed = self.send.reset(code);
         }
     }
@@ -554,7 +554,8 @@ impl Downstream for StreamIo {
     }
 
     async fn wait_delivered(&mut self, worker: &Worker, timer: &Timer) {
-        // quinn does not tell when the last byte has left. The time is enough for what a usual client takes at once.
+        // quinn does not report when the last byte has been sent. This delay is enough for what a typical client
+        // accepts at once.
         let flush = async {
             if poll_fn(|cx| self.output.poll_flush(cx)).await.is_ok() {
                 std::future::pending::<()>().await;
@@ -579,7 +580,7 @@ impl Downstream for StreamIo {
     }
 
     fn send_continue(&mut self) -> io::Result<()> {
-        // RFC 9204 appendix A: entry 63 of the table is `:status: 100`.
+        // RFC 9204 appendix A: entry 63 of the static table is `:status: 100`.
         self.output.queue_headers(|block| block.extend_from_slice(&[0, 0, 0xff, 0]));
         self.output.flush()
     }
@@ -601,13 +602,13 @@ impl Downstream for StreamIo {
     }
 }
 
-/// Resets a stream whose response is not complete, and tells the client to stop a request that nobody reads.
+/// Resets the stream if the response is incomplete, and sends STOP_SENDING if the request was not read to its end.
 impl Drop for StreamIo {
     fn drop(&mut self) {
         let is_complete = self.output.state == SendState::Done;
         self.reset();
         if self.input.state != RecvState::Done {
-            // RFC 9114 §4.1: behind a complete response, this is no error.
+            // RFC 9114 §4.1: after a complete response, this is not an error.
             let code = if is_complete { error_code::NO_ERROR } else { error_code::INTERNAL_ERROR };
             let _closed = self.input.recv.stop(code);
         }

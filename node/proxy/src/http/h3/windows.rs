@@ -20,11 +20,11 @@ use crate::{
 
 /// The receive window of a stream while the budget has headroom, in bytes: 150 Mbit/s at a round-trip time of 100 ms.
 const MEDIUM_BYTES: u32 = 2 << 20;
-/// The same while the budget covers it for all streams of a connection. Linux limits a TCP sender to this size too. More
-/// is not safe: quinn closes a connection at 1,024 gaps in a stream, which the loss at the end of slow start can leave in
-/// a larger window.
+/// The receive window of a stream while the budget covers it for all streams of a connection, in bytes. Linux limits a
+/// TCP sender to this size too. More is not safe: quinn closes a connection at 1,024 gaps in a stream, which the loss
+/// at the end of slow start can leave in a larger window.
 const LARGE_BYTES: u32 = 4 << 20;
-/// How many bytes of all responses may wait to be sent or acknowledged, at first and at most.
+/// The initial and the maximum send window of a connection: how many response bytes may be unsent or unacknowledged.
 pub(crate) const SEND_BYTES: u64 = 1 << 20;
 const SEND_BYTES_MAX: u64 = 16 << 20;
 /// How many bytes a stream reads or writes between two adjustments of a window.
@@ -33,7 +33,7 @@ const STEP_BYTES: u64 = 64 << 10;
 /// The receive window of the streams of a connection.
 #[derive(Clone, Copy)]
 pub(crate) enum StreamWindow {
-    /// The configured size, which needs nothing of the budget.
+    /// The configured size, which takes nothing from the budget.
     Initial,
     Medium,
     Large,
@@ -67,13 +67,13 @@ pub(crate) fn initial_receive_window(limits: &Http2Limits) -> VarInt {
     VarInt::from_u64(bytes).unwrap_or(VarInt::MAX)
 }
 
-/// Returns the connection window that stays open with this many unread bytes. quinn announces credit only when it
+/// Returns the connection window that stays open with this many unread bytes. quinn sends new credit only when it
 /// amounts to an eighth of the window.
 fn window_for(buffered: u64) -> u64 {
     buffered.saturating_add(buffered.div_ceil(7))
 }
 
-/// The windows of one connection.
+/// The send and receive windows of one connection.
 pub(super) struct Windows {
     quic: Connection,
     initial_receive_window: u64,
@@ -101,15 +101,15 @@ impl Windows {
             stream_initial: limits.stream_window_bytes.into(),
             stream_max: stream_window.bytes(limits).into(),
             claimed: Cell::new(0),
-            // The limit on streams bounds it.
+            // The limit on concurrent streams bounds this reservation.
             receive_growth: RefCell::new(budget.reservation(u64::MAX)),
             downloads: Cell::new(0),
             send_growth: RefCell::new(budget.reservation(SEND_BYTES_MAX - SEND_BYTES)),
         }
     }
 
-    /// Adjusts the receive window to the claims. Announced credit cannot be revoked, so the window shrinks by no more
-    /// than the `read` bytes that have just used it.
+    /// Adjusts the receive window to what the uploads have claimed. Advertised credit cannot be revoked, so the window
+    /// shrinks by no more than the `read` bytes that have just used it.
     fn adjust_receive_window(&self, read: u64) {
         let mut growth = self.receive_growth.borrow_mut();
         let before = growth.bytes();
@@ -130,12 +130,12 @@ impl Windows {
     }
 }
 
-/// One stream's share of the [`Windows`], which it holds until this is dropped.
+/// One stream's share of the connection's [`Windows`]. It is released on drop.
 pub(super) struct WindowShare {
     windows: Rc<Windows>,
     /// Bytes of the request body that had not been read at the last adjustment; `u64::MAX` if the length is unknown.
     remaining: u64,
-    /// Bytes that were read since then.
+    /// Bytes of the request body that were read since the last adjustment.
     read: u64,
     /// This stream's part of [`Windows::claimed`].
     claimed: u64,

@@ -1,6 +1,6 @@
-//! Heads whose fields come one by one, as in HTTP/2 (RFC 9113 §8). Pure.
+//! Builds a head from headers that are decoded one at a time, as in HTTP/2 (RFC 9113 §8). Pure.
 //!
-//! A request is laid out at once as the lines of HTTP/1.1 would be, because most requests go on in HTTP/1.1.
+//! A request is stored directly as HTTP/1.1 lines, because most requests are forwarded in HTTP/1.1.
 
 use http::{
     Method, StatusCode,
@@ -14,23 +14,23 @@ use super::{
 };
 use crate::byte_set::ByteSet;
 
-/// What a field costs beside its name and value, for the limit on lists of fields (RFC 9113 §6.5.2).
+/// Size of a header in addition to its name and value, for the header list size limit (RFC 9113 §6.5.2).
 const HEADER_OVERHEAD_BYTES: usize = 32;
 
-/// A request that is being read.
+/// Builds and validates a request head from decoded HTTP/2 headers.
 pub(crate) struct HeadBuilder<'a> {
     head: &'a mut Head,
-    /// Room for `Cookie`, which may come in pieces.
+    /// Scratch buffer for `Cookie`, which may be split into several headers.
     cookies: &'a mut Vec<u8>,
-    /// Size of the list so far, and the largest that is taken, in bytes.
+    /// The size of the header list so far, and its limit, in bytes.
     size: usize,
     max: usize,
     has: PseudoHeaders,
-    /// The first mistake.
+    /// The first error.
     error: Option<MalformedHead>,
 }
 
-/// What has come of a request.
+/// Tracks which pseudo-headers of a request have been received, and whether `Host` or another regular header has.
 #[derive(Default)]
 struct PseudoHeaders {
     method: bool,
@@ -39,25 +39,25 @@ struct PseudoHeaders {
     https: bool,
     authority: bool,
     path: bool,
-    /// Whether a field has come that is no pseudo field.
+    /// Whether a regular (non-pseudo) header has been received.
     regular_header: bool,
     host: bool,
 }
 
 impl<'a> HeadBuilder<'a> {
-    /// `max`: the largest list of fields that is taken, in bytes.
+    /// Resets `head` and starts a new request. `max` is the header list size limit, in bytes.
     pub(crate) fn new(head: &'a mut Head, cookies: &'a mut Vec<u8>, max: usize) -> HeadBuilder<'a> {
         head.reset(&[], false);
         cookies.clear();
         HeadBuilder { head, cookies, size: 0, max, has: PseudoHeaders::default(), error: None }
     }
 
-    /// Size of all fields that have come, in bytes.
+    /// Returns the size of the header list so far, in bytes.
     pub(crate) fn size(&self) -> usize {
         self.size
     }
 
-    /// Takes the next field. Behind a mistake, nothing more is kept.
+    /// Adds the next header. After an error, headers only count towards the size.
     pub(crate) fn push_header(&mut self, name: &[u8], value: &[u8]) {
         self.size += name.len() + value.len() + HEADER_OVERHEAD_BYTES;
         if self.error.is_none() && self.size <= self.max {
@@ -67,7 +67,7 @@ impl<'a> HeadBuilder<'a> {
 
     fn try_push_header(&mut self, name: &[u8], value: &[u8]) -> Result<(), MalformedHead> {
         if name.first() == Some(&b':') {
-            // RFC 9113 §8.3: they come before all other fields.
+            // RFC 9113 §8.3: pseudo-headers must precede all regular headers.
             return if self.has.regular_header {
                 Err(MalformedHead::Syntax)
             } else {
@@ -80,7 +80,7 @@ impl<'a> HeadBuilder<'a> {
         }
         match name {
             b"host" => self.push_host(value),
-            // RFC 9113 §8.2.3: HTTP/1.1 does not know pieces. An empty one would leave white space at the end.
+            // RFC 9113 §8.2.3: crumbs must be joined for HTTP/1.1. An empty one would leave trailing whitespace.
             b"cookie" => {
                 if !is_valid_header(KnownHeader::Other, value) {
                     return Err(MalformedHead::Syntax);
@@ -123,7 +123,7 @@ impl<'a> HeadBuilder<'a> {
         Ok(())
     }
 
-    /// Takes a `Host` field. One beside `:authority` must name the same host.
+    /// Adds a `Host` header. If `:authority` is present, both must name the same host.
     fn push_host(&mut self, value: &[u8]) -> Result<(), MalformedHead> {
         if std::mem::replace(&mut self.has.host, true) {
             return Err(MalformedHead::Syntax);
@@ -137,7 +137,7 @@ impl<'a> HeadBuilder<'a> {
         if is_same { Ok(()) } else { Err(MalformedHead::Syntax) }
     }
 
-    /// Ends the list. `is_whole`: the request has no body.
+    /// Validates and completes the head. `end_stream` means that the request has no body.
     pub(crate) fn finish(self, end_stream: bool) -> Result<(), MalformedHead> {
         let HeadBuilder { head, cookies, size, max, has, error } = self;
         if size > max {
@@ -151,7 +151,7 @@ impl<'a> HeadBuilder<'a> {
             (true, true, true) if !is_connect => {}
             // RFC 9113 §8.5.
             (true, false, false) if is_connect => head.target = head.push_bytes(b""),
-            // RFC 9113 §8.3.1 wants a path, but who sends `Host` has always got `/` here without one.
+            // RFC 9113 §8.3.1 requires `:path`. For compatibility, it defaults to `/` without `:authority`.
             (true, true, false) if !is_connect && !has.authority => head.target = head.push_bytes(b"/"),
             _ => return Err(MalformedHead::Syntax),
         }
@@ -178,12 +178,12 @@ impl<'a> HeadBuilder<'a> {
 }
 
 impl Head {
-    /// Begins a response whose fields follow one by one. Its status is 0 until one has come.
+    /// Starts a response whose headers are added one at a time. Its status is 0 until `:status` is received.
     pub(crate) fn begin_response(&mut self) {
         self.reset(&[], false);
     }
 
-    /// Takes the next field of a response. `max`: the largest head, in bytes as text.
+    /// Adds the next header of a response. `max` is the size limit of the head, in bytes of HTTP/1.1 text.
     pub(crate) fn push_response_header(
         &mut self,
         name: &[u8],
@@ -192,7 +192,7 @@ impl Head {
     ) -> Result<(), MalformedHead> {
         let value = trim_value(value);
         match (self.status, name) {
-            // RFC 9113 §8.3.2: the status comes first, and is the only pseudo field.
+            // RFC 9113 §8.3.2: `:status` comes first, and is the only pseudo-header.
             (0, b":status") => {
                 self.status = StatusCode::from_bytes(value).map_err(|_| MalformedHead::Syntax)?.as_u16()
             }
@@ -203,8 +203,8 @@ impl Head {
         if self.len() > max { Err(MalformedHead::HeadTooLarge) } else { Ok(()) }
     }
 
-    /// Ends a response of a kind that has a body. `is_whole`: the body is empty, so no other length may be announced (RFC
-    /// 9113 §8.1.1).
+    /// Sets the framing of a response that may have a body. With `end_stream` the body is empty, so `content-length`
+    /// must be 0 or absent (RFC 9113 §8.1.1).
     pub(crate) fn set_response_framing(&mut self, end_stream: bool) -> Result<(), MalformedHead> {
         self.framing.has_framed_body = !end_stream;
         if end_stream && self.framing.content_length != Some(0) {
@@ -227,7 +227,7 @@ impl Head {
         Ok(())
     }
 
-    /// Adds a `Content-Length`, which must be a number and agree with those before it.
+    /// Adds a `Content-Length` of a request, which must be a number and equal to any previous one.
     fn append_content_length(&mut self, value: &[u8]) -> Result<(), MalformedHead> {
         let length = parse_content_length(value).ok_or(MalformedHead::Syntax)?;
         if self.framing.content_length_count > 0 && self.framing.content_length != Some(length) {
@@ -246,9 +246,9 @@ pub(crate) fn trim_value(mut value: &[u8]) -> &[u8] {
     value
 }
 
-/// Takes a trailer. Those that may be passed on are written as field lines.
+/// Validates a trailer, and appends it to `lines` as an HTTP/1.1 header line if it may be forwarded.
 pub(crate) fn push_trailer(name: &[u8], value: &[u8], lines: &mut Vec<u8>) -> Result<(), MalformedHead> {
-    // Pseudo fields have no place here, and go nowhere.
+    // Pseudo-headers are not allowed in trailers, and are dropped.
     if name.first() == Some(&b':') {
         return Ok(());
     }
@@ -264,7 +264,7 @@ pub(crate) fn push_trailer(name: &[u8], value: &[u8], lines: &mut Vec<u8>) -> Re
     Ok(())
 }
 
-/// Whether this is a host, and maybe a port, that needs no closer look.
+/// Whether this is a simple host with an optional port, which needs no full validation.
 fn is_simple_authority(value: &[u8]) -> bool {
     static HOST: ByteSet = ByteSet::ALPHANUMERIC.with(b"-.");
     let end = value.iter().position(|byte| !HOST.contains(*byte)).unwrap_or(value.len());
@@ -288,7 +288,7 @@ mod tests {
 
     const MAX: usize = 20_000;
 
-    /// The request as it would go on in HTTP/1.1, or why it is refused.
+    /// Returns the request as it would be forwarded in HTTP/1.1, or the error.
     fn check(headers: &[(&str, &str)], end_stream: bool) -> Result<String, MalformedHead> {
         let (mut head, mut cookies, mut out) = (Head::default(), b"left behind".to_vec(), Vec::new());
         let mut builder = HeadBuilder::new(&mut head, &mut cookies, MAX);

@@ -1,7 +1,7 @@
-//! Heads that come as a list of fields, as in HTTP/2 (RFC 9113 §8).
+//! Builds a head from a decoded header list, as received in HTTP/2 and HTTP/3 (RFC 9113 §8).
 //!
-//! The list is laid out as the lines of HTTP/1.1 would be, because most requests go on in HTTP/1.1. The lines are not
-//! parsed again, and no value can turn into a second field. Pure.
+//! The headers are stored as HTTP/1.1 lines, because most requests are forwarded in HTTP/1.1. The lines are not parsed
+//! again, and no value can inject a second header. Pure.
 
 use http::{HeaderMap, header, request};
 
@@ -11,7 +11,8 @@ use super::{
 };
 
 impl Head {
-    /// Takes over a request. `is_whole`: it has no body. `max`: the largest head, in bytes as text.
+    /// Replaces this head with the request in `parts`. `end_stream` means that it has no body. `max` is the size limit
+    /// of the head, in bytes of HTTP/1.1 text.
     pub(crate) fn set_request_parts(
         &mut self,
         parts: &request::Parts,
@@ -38,7 +39,7 @@ impl Head {
         self.method = self.push_bytes(method.as_bytes());
         self.target = self.push_bytes(path.as_bytes());
         self.path = self.target;
-        // RFC 9113 §8.3.1: `:authority` is the host. A `Host` field beside it must name the same host.
+        // RFC 9113 §8.3.1: `:authority` is the host. A `Host` header, if also present, must name the same host.
         let mut hosts = parts.headers.get_all(header::HOST).iter();
         let host = hosts.next();
         if hosts.next().is_some() {
@@ -60,8 +61,8 @@ impl Head {
                 self.append_header(name.as_str().as_bytes(), value.as_bytes())?;
             }
         }
-        // RFC 9113 §8.2.3: `Cookie` may come in pieces, which HTTP/1.1 does not know. An empty piece would leave white
-        // space at the end of the value.
+        // RFC 9113 §8.2.3: `Cookie` may be split into crumbs, which must be joined for HTTP/1.1. An empty crumb would
+        // leave trailing whitespace.
         let mut cookies = parts.headers.get_all(header::COOKIE).iter().filter(|crumb| !crumb.is_empty());
         if let Some(first) = cookies.next() {
             self.append_header(b"Cookie", first.as_bytes())?;
@@ -71,7 +72,7 @@ impl Head {
         if self.bytes.len() > max { Err(MalformedHead::HeadTooLarge) } else { Ok(()) }
     }
 
-    /// The size of the head in bytes, as text.
+    /// Returns the size of the head, in bytes of HTTP/1.1 text.
     pub(crate) fn len(&self) -> usize {
         self.bytes.len()
     }
@@ -89,7 +90,7 @@ impl Head {
         self.append_header_unbounded(name, value)
     }
 
-    /// Adds a header regardless of how many there are.
+    /// Validates and appends a header, ignoring the limit on the number of headers.
     pub(super) fn append_header_unbounded(&mut self, name: &[u8], value: &[u8]) -> Result<(), MalformedHead> {
         let kind = header_kind(name);
         if !is_valid_header(kind, value) {
@@ -107,7 +108,7 @@ impl Head {
         Ok(())
     }
 
-    /// Appends to the value of the last field.
+    /// Appends to the value of the last header.
     fn extend_last_value(&mut self, separator: &[u8], more: &[u8]) -> Result<(), MalformedHead> {
         let Some(slot) = self.slots.last_mut() else { return Ok(()) };
         if !is_valid_header(slot.kind, more) {
@@ -122,7 +123,7 @@ impl Head {
     }
 }
 
-/// Whether two hosts are the same: case does not matter, and the scheme's default port may be left out (RFC 3986 §6.2).
+/// Whether two authorities are equivalent, ignoring case and the scheme's default port (RFC 3986 §6.2).
 pub(super) fn is_same_authority(one: &[u8], other: &[u8], scheme: Option<&str>) -> bool {
     let default: &[u8] = if scheme == Some("https") { b"443" } else { b"80" };
     let host = |text: &[u8]| {
@@ -134,8 +135,8 @@ pub(super) fn is_same_authority(one: &[u8], other: &[u8], scheme: Option<&str>) 
     one[..host(one)].eq_ignore_ascii_case(&other[..host(other)])
 }
 
-/// Whether a field is allowed in HTTP/2. Fields about a connection of HTTP/1.1 are malformed (RFC 9113 §8.2.2), and so
-/// are values that begin or end with white space or contain a control character (§8.2.1).
+/// Whether a header is allowed in HTTP/2. Connection-specific headers are malformed (RFC 9113 §8.2.2), and so are
+/// values that start or end with whitespace or contain a control character (§8.2.1).
 pub(super) fn is_valid_header(kind: KnownHeader, value: &[u8]) -> bool {
     let is_space = |byte: Option<&u8>| matches!(byte, Some(b' ' | b'\t'));
     let is_clean = !is_space(value.first()) && !is_space(value.last()) && !has_control_character(value);
@@ -150,14 +151,14 @@ pub(super) fn has_control_character(value: &[u8]) -> bool {
     value.iter().fold(false, |any, &byte| any | (byte < b' ' && byte != b'\t' || byte == 0x7f))
 }
 
-/// Writes the trailers that may be passed on as field lines (RFC 9110 §6.5.1).
+/// Writes the trailers that may be forwarded, as HTTP/1.1 header lines (RFC 9110 §6.5.1).
 pub(crate) fn write_trailers(trailers: &HeaderMap, out: &mut Vec<u8>) {
     for (name, value) in trailers {
         write_trailer(name.as_str().as_bytes(), value.as_bytes(), out);
     }
 }
 
-/// Writes a trailer as a field line if it may be passed on.
+/// Writes a trailer as an HTTP/1.1 header line if it may be forwarded.
 pub(super) fn write_trailer(name: &[u8], value: &[u8], out: &mut Vec<u8>) {
     let kind = header_kind(name);
     if super::super::headers::is_allowed_in_trailers(kind) && is_valid_header(kind, value) {
@@ -171,7 +172,7 @@ mod tests {
 
     use super::*;
 
-    /// The request as it would go on in HTTP/1.1, or why it is refused.
+    /// Returns the request as it would be forwarded in HTTP/1.1, or the error.
     fn check(request: http::request::Builder, end_stream: bool) -> Result<String, MalformedHead> {
         let (parts, ()) = request.body(()).unwrap().into_parts();
         let mut head = Head::default();
@@ -180,7 +181,7 @@ mod tests {
         head.write_request_line(&mut out);
         head.write_headers(&mut out);
         out.extend_from_slice(b"\r\n");
-        // A strict parser finds the same fields in it.
+        // The strict HTTP/1.1 parser must find the same headers.
         let mut reparsed = Head::default();
         assert_eq!(reparsed.parse_request(&out, 8192), Ok(Some(out.len())));
         let fields = |head: &Head| -> Vec<(Vec<u8>, Vec<u8>)> {

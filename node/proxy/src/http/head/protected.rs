@@ -1,9 +1,9 @@
 //! Keeps the client from forging or removing request headers that the proxy sets. Pure.
 //!
 //! CGI, WSGI and PHP read `X_User` and `X-User` as one variable (RFC 3875 §4.1.18), and some of them treat any
-//! punctuation that way. Such names are called aliases here. Some servers also merge trailers into the headers.
-//! Whoever sets, removes or verifies a header therefore protects its name, which removes both. Other headers with
-//! underscores are forwarded as they are.
+//! punctuation that way. Such names are called aliases here. Some servers also merge trailers into the headers. Code
+//! that sets, removes or verifies a header therefore protects its name, which removes its aliases and any trailers of
+//! that name. Other headers with underscores are forwarded unchanged.
 
 use super::{
     Head, KnownHeader,
@@ -27,10 +27,10 @@ const ALWAYS_PROTECTED: [&[u8]; 7] = [
 pub(crate) struct ProtectedNames(Vec<Box<[u8]>>);
 
 impl Head {
-    /// Removes the headers that `Connection` names (RFC 9110 §7.6.1). It refers to the message as received, so this
-    /// runs before the proxy adds a header, and has no effect a second time.
+    /// Removes the headers listed in `Connection` (RFC 9110 §7.6.1). The list refers to the message as received, so
+    /// this must run before the proxy adds a header. A second call has no effect.
     ///
-    /// Headers with a [`KnownHeader`] that the next hop depends on, such as `Host` and `Content-Length`, stay.
+    /// Each [`KnownHeader`] that the next hop depends on, such as `Host` and `Content-Length`, is kept.
     pub(crate) fn remove_connection_options(&mut self) {
         if !std::mem::take(&mut self.framing.options.lists_headers) {
             return;
@@ -50,8 +50,8 @@ impl Head {
         });
     }
 
-    /// Removes the aliases of a request header, and bans its name from the trailers. Aliases that are protected
-    /// themselves stay. A response is not changed.
+    /// Removes the aliases of a request header (such as `X_User` for `X-User`), and bans its name from the trailers.
+    /// Aliases that are themselves protected are kept. A response is not changed.
     pub(crate) fn protect(&mut self, name: &[u8]) {
         let Head { bytes, slots, protected, status: 0, .. } = self else { return };
         let is_protected =
@@ -70,7 +70,7 @@ impl Head {
         }
     }
 
-    /// Removes all headers with this name, and protects it.
+    /// Removes all headers with this name, and protects the name against aliases and trailers.
     pub(crate) fn remove(&mut self, name: &[u8]) {
         self.remove_named(name);
         self.protect(name);
@@ -100,7 +100,7 @@ impl Head {
 }
 
 impl ProtectedNames {
-    /// Removes protected names, credentials and trace context from trailers that are written as field lines
+    /// Removes protected names, credentials and trace context from trailers, which are given as HTTP/1.1 header lines
     /// (RFC 9110 §6.5.1).
     pub(crate) fn remove_from(&self, trailers: &mut Vec<u8>) {
         let is_protected = |name: &[u8]| {
@@ -117,7 +117,7 @@ impl ProtectedNames {
     }
 }
 
-/// Whether a name without a [`KnownHeader`] is an alias of one that is always protected.
+/// Whether a name that is not a [`KnownHeader`] is an alias of a header that is always protected.
 #[inline]
 fn is_reserved_alias(name: &[u8]) -> bool {
     // This runs for every header of every request: the first letter and the length rule out nearly all.

@@ -1,7 +1,7 @@
 //! Parses the head of an HTTP/1 response. Pure.
 //!
-//! Responses are read more leniently than requests: the target is the operator's own server, and every head is
-//! serialised again for the client. Deviations that leave no doubt about the framing are repaired. Conflicting lengths,
+//! Responses are parsed more leniently than requests: the upstream is the operator's own server, and every head is
+//! re-serialised for the client. Deviations that leave no doubt about the framing are repaired. Conflicting lengths,
 //! folded lines, invalid header names, NUL and a bare CR are rejected.
 
 use std::mem::MaybeUninit;
@@ -14,12 +14,11 @@ use super::{
     parse_content_length, span_in,
 };
 
-/// Most headers in a response. More cause a 502.
+/// Maximum number of headers in a response. More cause a 502.
 pub(crate) const HEADERS_MAX: usize = 1000;
 
 impl Head {
-    /// Reads the response head at the front of `bytes`. Returns its length in bytes, or `None` if it is not complete
-    /// yet.
+    /// Parses the response head at the start of `bytes`. Returns its length in bytes, or `None` if it is incomplete.
     pub(crate) fn parse_response(
         &mut self,
         bytes: &[u8],
@@ -58,10 +57,10 @@ impl Head {
         }
         check_no_del(&bytes[..used])?;
         self.reset(&bytes[..used], response.version == Some(0));
-        self.status = response.code.expect("a whole response has a status");
+        self.status = response.code.expect("a complete response has a status");
         let reason = response.reason.unwrap_or_default();
         self.reason = if reason.is_empty() { Span::default() } else { span_in(bytes, reason.as_bytes()) };
-        // Lines may end with LF alone: the client gets them with CR LF.
+        // Lines may end with a bare LF: they are forwarded to the client with CR LF.
         for header in response.headers.iter() {
             self.index_header(bytes, header);
         }
@@ -95,7 +94,7 @@ fn repair(message: &mut [u8]) {
         repair_status_line(line);
     }
     for line in lines.take_while(|line| !is_empty(line)) {
-        // Headers that the proxy itself acts on are not guessed at.
+        // Headers that the proxy itself acts on are never repaired.
         if let Some(colon) = memchr(b':', line)
             && header_kind(&line[..colon]) == KnownHeader::Other
         {
@@ -133,7 +132,7 @@ fn blank_control_characters(text: &mut [u8]) {
 mod tests {
     use super::*;
 
-    /// Parses a head, also every prefix of it, and serialises it again.
+    /// Parses a response head and serialises it again. Also checks that its prefixes parse as incomplete.
     fn round_trip(text: &str) -> Result<String, MalformedHead> {
         let (mut head, message) = (Head::default(), format!("{text}\r\n\r\n\x01body"));
         let length = text.len() + 4;
@@ -183,7 +182,7 @@ mod tests {
                 "{header:?}"
             );
         }
-        assert!(Head::default().parse_response(b"SSH-2.0-", 1024).is_err(), "without waiting for more");
+        assert!(Head::default().parse_response(b"SSH-2.0-", 1024).is_err(), "rejected without more input");
     }
 
     #[test]

@@ -2,7 +2,7 @@ use super::*;
 
 const MAX: usize = 64 * 1024;
 
-/// Reads `text` whole, and then every beginning of it: no part of a good head may be refused, none of a bad one taken.
+/// Parses `text`, and then its prefixes: no prefix of a valid head may be rejected, and no prefix may parse as complete.
 #[track_caller]
 fn check(text: &str, want: Option<MalformedHead>) {
     let mut head = Head::default();
@@ -70,7 +70,7 @@ fn an_ambiguous_head_is_rejected() {
     check("\r\n\r\n\r\nGET", Some(TooManyEmptyLines));
     check("\nGET / HTTP/1.1\r\n\r\n", Some(BareLineFeed));
     let bytes = b"GET /\xff HTTP/1.1\r\n\r\n";
-    assert_eq!(Head::default().parse_request(bytes, MAX), Err(MalformedHead::Syntax), "not even UTF-8");
+    assert_eq!(Head::default().parse_request(bytes, MAX), Err(MalformedHead::Syntax), "invalid UTF-8");
 }
 
 #[test]

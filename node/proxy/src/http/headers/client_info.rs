@@ -1,4 +1,4 @@
-//! The client of a request, as seen by this proxy or described by a trusted one in front.
+//! The client of a request, as observed by this proxy or reported by a trusted downstream proxy.
 
 use std::{
     io::Write,
@@ -12,30 +12,30 @@ use crate::{
     generation::split::{AddressKind, SplitKey},
 };
 
-/// A client's address and scheme, ready to be written into header fields. Made once per connection, and for each
-/// request only if a proxy in front is trusted: formatting an address costs as much as parsing a small request.
+/// A client's address and scheme, preformatted for headers. Built once per connection, and per request only if the peer
+/// is a trusted proxy: formatting an address costs as much as parsing a small request.
 #[derive(Clone, Copy)]
 pub(crate) struct ClientInfo {
-    /// The address that access rules, rates and routes see as the client's.
+    /// The client address used by access rules, rate limits and routes.
     pub(crate) ip: IpAddr,
-    /// Whether the client uses TLS, with this proxy or with a trusted one in front.
+    /// Whether the client uses TLS, either to this proxy or to a trusted downstream proxy.
     pub(crate) is_secure: bool,
-    /// Version of TLS with this proxy; `None`: another one in front ends it, or nobody does.
+    /// TLS version of the connection to this proxy; `None` if TLS is terminated downstream or not used.
     pub(crate) tls: Option<TlsVersion>,
-    /// Whether `ip` is the address of a client or of a balancer.
+    /// Whether `ip` is the address of a client or of a load balancer.
     pub(crate) address_kind: AddressKind,
-    /// The other end of the connection.
+    /// The direct peer of the connection.
     peer: PeerInfo,
-    /// Whether the sender is trusted. What it says about the client then goes on to endpoints.
+    /// Whether the peer is a trusted proxy, whose forwarding headers are passed upstream.
     is_peer_trusted: bool,
-    /// Whether the trusted sender also says which scheme the client uses.
+    /// Whether the trusted proxy also reported the client's scheme.
     has_forwarded_scheme: bool,
-    /// The address as text. 39 bytes fit every address, because IPv4 in IPv6 form is written as IPv4.
+    /// `ip` as text. 39 bytes fit every address, because IPv4-mapped addresses are written as IPv4.
     ip_text: [u8; 39],
     ip_text_len: u8,
 }
 
-/// The other end of a connection, as the socket or a PROXY header names it.
+/// The direct peer of a connection, from the socket or a PROXY protocol header.
 #[derive(Clone, Copy)]
 struct PeerInfo {
     ip: IpAddr,
@@ -47,12 +47,12 @@ struct PeerInfo {
 }
 
 impl ClientInfo {
-    /// Describes a client by its address. `local_port`: the port that it connected to. `is_secure`: it uses TLS.
+    /// Creates the info for a direct peer. `local_port` is the port that it connected to, `is_secure` whether it uses TLS.
     pub(crate) fn new(client: SocketAddr, local_port: u16, is_secure: bool) -> ClientInfo {
         ClientInfo::with_address_kind(client, AddressKind::Peer, local_port, is_secure)
     }
 
-    /// Like [`ClientInfo::new`], for an address of which it is known what it stands for.
+    /// Like [`ClientInfo::new`], with an explicit address kind (client or load balancer).
     pub(crate) fn with_address_kind(
         client: SocketAddr,
         address_kind: AddressKind,
@@ -80,8 +80,8 @@ impl ClientInfo {
         }
     }
 
-    /// Takes over what a request says about its client, if the request came from one of the `trusted` proxies. `None`:
-    /// no proxy is trusted.
+    /// Takes the client address and scheme from the request's forwarding headers, if the peer is one of the `trusted`
+    /// proxies. `None` trusts no proxy.
     pub(crate) fn apply_forwarded_headers(&mut self, request: &Head, trusted: Option<&Networks>) {
         let is_trusted = trusted.filter(|trusted| trusted.contains(self.peer.ip));
         if self.is_peer_trusted {
@@ -98,7 +98,7 @@ impl ClientInfo {
         self.is_secure = info.is_secure.unwrap_or(self.peer.is_secure);
     }
 
-    /// The address of the client; `None` if only that of a balancer is known.
+    /// The address of the client; `None` if only a load balancer's address is known.
     pub(crate) fn client_address(&self) -> Option<IpAddr> {
         (self.address_kind != AddressKind::Balancer).then_some(self.ip)
     }
@@ -117,7 +117,7 @@ impl ClientInfo {
         self.is_secure
     }
 
-    /// The identity by which a request is assigned to one of two generations while both share the clients.
+    /// The key that assigns a request to one of two generations while traffic is split between them.
     pub(crate) fn split_key(&self) -> SplitKey {
         SplitKey {
             address: SocketAddr::new(self.ip, self.peer.port),
@@ -134,7 +134,7 @@ impl ClientInfo {
         self.has_forwarded_scheme
     }
 
-    /// The address that the request came from, which may be a proxy's.
+    /// The address of the direct peer, which may be a proxy.
     pub(super) fn peer_ip(&self) -> IpAddr {
         self.peer.ip
     }
@@ -147,7 +147,7 @@ impl ClientInfo {
 fn format_to_array<const N: usize>(value: impl std::fmt::Display) -> ([u8; N], u8) {
     let mut text = [0; N];
     let mut left = &mut text[..];
-    write!(left, "{value}").expect("it fits, see the fields");
+    write!(left, "{value}").expect("the array fits any address or port");
     let bytes = N - left.len();
-    (text, u8::try_from(bytes).expect("it is short"))
+    (text, u8::try_from(bytes).expect("the array is shorter than 256 bytes"))
 }

@@ -1,8 +1,8 @@
-//! Reads and writes the fields in which proxies describe a client: `X-Forwarded-…` and `Forwarded` (RFC 7239).
+//! Parses and generates the forwarding headers: `X-Forwarded-*` and `Forwarded` (RFC 7239).
 //!
-//! Each proxy appends the address of the sender it has the request from. The last address that is not a trusted proxy
-//! is therefore the client; anybody may have written what stands before it. `Forwarded` is read only if there is no
-//! `X-Forwarded-For`: a proxy maintains one of the two, and passes on what clients write into the other. Pure.
+//! Each proxy appends the address of the peer that it received the request from. The last address that is not a trusted
+//! proxy is therefore the client; anything before it may be spoofed. `Forwarded` is used only if there is no
+//! `X-Forwarded-For`: a proxy maintains one of the two, and passes the other through from clients unchecked. Pure.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -13,18 +13,18 @@ use super::{
 };
 use crate::accept::access::Networks;
 
-/// The client of a request, as a trusted sender describes it.
+/// The client of a request, according to the forwarding headers from a trusted proxy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ForwardedInfo {
-    /// The address of the client, or of the last known proxy if the client is not named.
+    /// The address of the client, or of the last known proxy if the headers do not identify the client.
     pub(super) client: IpAddr,
     /// Whether `client` is the address of a client, and not of a proxy.
     pub(super) is_client: bool,
-    /// Whether the client used TLS; `None` if that is not said.
+    /// Whether the client used TLS; `None` if the headers give no scheme.
     pub(super) is_secure: Option<bool>,
 }
 
-/// Reads what a request says about its client. `sender`: the trusted proxy that the request came from.
+/// Parses the forwarding headers of a request. `peer` is the trusted proxy that the request came from.
 pub(super) fn parse(request: &Head, trusted: &Networks, peer: IpAddr) -> ForwardedInfo {
     let mut info = ForwardedInfo { client: peer, is_client: false, is_secure: None };
     if request.has(KnownHeader::XForwarded) {
@@ -39,7 +39,7 @@ pub(super) fn parse(request: &Head, trusted: &Networks, peer: IpAddr) -> Forward
         let elements = || request.get_all(KnownHeader::Forwarded).rev().flat_map(elements);
         let addresses = elements().map(|element| parse_address(parameter(element, "for")?));
         (info.client, info.is_client) = find_client(addresses, trusted, peer);
-        // The scheme that belongs to the client's own connection, as far as the proxies on the way are trusted.
+        // Use the scheme from the element that identifies the client, which a trusted proxy has written.
         let is_client_hop =
             |element: &&[u8]| parameter(element, "for").and_then(parse_address) == Some(info.client);
         let client_proto = elements().find(is_client_hop).and_then(|element| parameter(element, "proto"));
@@ -48,8 +48,8 @@ pub(super) fn parse(request: &Head, trusted: &Networks, peer: IpAddr) -> Forward
     info
 }
 
-/// The first address, from the last proxy backwards, that is not one of `trusted`; and whether it belongs to a client.
-/// A member that is no address ends the search, because nobody knows what is behind it.
+/// Returns the first address not in `trusted`, searching backwards from the last proxy, and whether it belongs to a
+/// client. An entry that is not an address ends the search, because the hops before it cannot be trusted.
 fn find_client(
     addresses: impl Iterator<Item = Option<IpAddr>>,
     trusted: &Networks,
@@ -66,7 +66,7 @@ fn find_client(
     (last, is_client)
 }
 
-/// The members of a list field over all its lines, the last one first.
+/// The members of a comma-separated `X-Forwarded-*` header across all its lines, last one first.
 fn list_members<'a>(request: &'a Head, name: &'a str) -> impl Iterator<Item = &'a [u8]> {
     let has_name = move |header: &HeaderField<'_>| {
         header.kind == KnownHeader::XForwarded && header.name.eq_ignore_ascii_case(name.as_bytes())
@@ -76,8 +76,8 @@ fn list_members<'a>(request: &'a Head, name: &'a str) -> impl Iterator<Item = &'
     items.map(<[u8]>::trim_ascii).filter(|item| !item.is_empty())
 }
 
-/// Parses an address as proxies write it: with or without a port, IPv6 with or without brackets, quoted or not. `None`
-/// for `unknown`, for a made-up name that hides an address (RFC 7239 §6.3), and for anything else.
+/// Parses an address as proxies write it: with or without a port, IPv6 with or without brackets, quoted or not. Returns
+/// `None` for `unknown`, for an obfuscated identifier (RFC 7239 §6.3), and for anything else.
 fn parse_address(text: &[u8]) -> Option<IpAddr> {
     let text = std::str::from_utf8(unquoted(text)).ok()?;
     if let Ok(ip) = text.parse::<IpAddr>() {
@@ -93,7 +93,7 @@ fn parse_address(text: &[u8]) -> Option<IpAddr> {
             (text[..colon].parse::<Ipv4Addr>().ok()?.into(), &text[colon..])
         }
     };
-    // A port may be hidden behind a made-up name, too (RFC 7239 §6.2).
+    // The port may be obfuscated too (RFC 7239 §6).
     let is_port = |port: &str| {
         let is_obfuscated = port.len() > 1 && port.starts_with('_');
         is_obfuscated || (1..=5).contains(&port.len()) && port.bytes().all(|byte| byte.is_ascii_digit())
@@ -101,8 +101,8 @@ fn parse_address(text: &[u8]) -> Option<IpAddr> {
     (rest.is_empty() || rest.strip_prefix(':').is_some_and(is_port)).then(|| ip.to_canonical())
 }
 
-/// The elements of a line of `Forwarded`, the last one first. What a trusted proxy has appended is then read before any
-/// quote that a client may have left open.
+/// The elements of one `Forwarded` line, last one first. This way the element that a trusted proxy appended is parsed
+/// before any unterminated quote from a client.
 fn elements(line: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = Some(line);
     std::iter::from_fn(move || {
@@ -115,7 +115,7 @@ fn elements(line: &[u8]) -> impl Iterator<Item = &[u8]> {
     .filter(|element| !element.is_empty())
 }
 
-/// The value of a parameter of an element, without its quotes.
+/// The unquoted value of a parameter in a `Forwarded` element.
 fn parameter<'a>(element: &'a [u8], name: &str) -> Option<&'a [u8]> {
     let mut rest = Some(element);
     while let Some(text) = rest {
@@ -129,7 +129,7 @@ fn parameter<'a>(element: &'a [u8], name: &str) -> Option<&'a [u8]> {
     None
 }
 
-/// The text before and behind the last `mark` that is not in quotes.
+/// Splits `text` at the last `delimiter` that is outside quotes.
 fn split_last(text: &[u8], delimiter: u8) -> (Option<&[u8]>, &[u8]) {
     let mut is_quoted = false;
     for (at, byte) in text.iter().enumerate().rev() {
@@ -146,7 +146,7 @@ fn unquoted(text: &[u8]) -> &[u8] {
     text.strip_prefix(b"\"").and_then(|text| text.strip_suffix(b"\"")).unwrap_or(text)
 }
 
-/// The scheme that the client used: the first one in the list, if every proxy on the way has added its own.
+/// The scheme that the client used: the first value of `X-Forwarded-Proto`, since each proxy may append its own.
 fn scheme(request: &Head) -> Option<&[u8]> {
     list_members(request, "x-forwarded-proto").last().filter(|scheme| is_scheme(scheme))
 }
@@ -159,7 +159,7 @@ fn is_secure(scheme: &[u8]) -> bool {
     [&b"https"[..], b"wss"].iter().any(|secure| scheme.eq_ignore_ascii_case(secure))
 }
 
-/// The host that the client asked for, if a trusted proxy has put another one into `Host`.
+/// The host that the client requested, from `X-Forwarded-Host`. `None` unless a trusted proxy sent a valid one.
 pub(super) fn host<'a>(request: &'a Head, client_info: &ClientInfo) -> Option<&'a [u8]> {
     if !client_info.is_peer_trusted() {
         return None;
@@ -167,19 +167,19 @@ pub(super) fn host<'a>(request: &'a Head, client_info: &ClientInfo) -> Option<&'
     list_members(request, "x-forwarded-host").last().filter(|host| is_host(host))
 }
 
-/// Whether a field of a trusted sender is kept as it is. The others are written anew or removed: nobody in front of
-/// this proxy may set a field such as `X-Forwarded-User`.
+/// Whether an `X-Forwarded-*` header from a trusted proxy is forwarded unchanged. The others are regenerated or
+/// removed: no downstream peer may set a header such as `X-Forwarded-User`.
 pub(super) fn is_preserved(header: &HeaderField<'_>) -> bool {
     header.name.eq_ignore_ascii_case(b"x-forwarded-prefix")
 }
 
-/// The fields that replace those of a trusted sender on the way to an endpoint. They say the same, and add one hop.
+/// The forwarding headers to send upstream for a request from a trusted proxy: the same information, plus one hop.
 pub(super) struct ForwardedHeaders {
     headers: Vec<(&'static str, Vec<u8>)>,
 }
 
 impl ForwardedHeaders {
-    /// Computes the new fields from a request that still has the old ones.
+    /// Computes the new headers from a request that still has the old ones.
     pub(super) fn from_request(request: &Head, client_info: &ClientInfo) -> ForwardedHeaders {
         let (peer, client) = (client_info.peer_ip().to_string(), client_info.client());
         let mut headers: Vec<(&'static str, Vec<u8>)> = Vec::with_capacity(6);
@@ -208,7 +208,7 @@ impl ForwardedHeaders {
         let chain: Vec<&[u8]> = request.get_all(KnownHeader::Forwarded).collect();
         let mut for_value =
             chain.iter().rev().flat_map(|line| elements(line)).map(|element| parameter(element, "for"));
-        // If `Forwarded` ends with another address than `X-Forwarded-For`, a client has written it.
+        // If `Forwarded` ends with a different address than `X-Forwarded-For`, it came from the client.
         let agrees = |last_hop| {
             for_value.next().is_some_and(|for_value| for_value.and_then(parse_address) == last_hop)
         };
@@ -229,8 +229,8 @@ impl ForwardedHeaders {
     }
 }
 
-/// The port that the client connected to. If the sender names only a scheme or a host, it means the default port; the
-/// port that the sender itself connected to says nothing then.
+/// The port that the client connected to. If the trusted proxy sent a scheme but no port, this is the port in `host` or
+/// the scheme's default; the port that the proxy itself connected to is irrelevant then.
 fn port(request: &Head, client_info: &ClientInfo, host: Option<&[u8]>) -> Vec<u8> {
     let forwarded_port = list_members(request, "x-forwarded-port").last();
     let is_port = |port: &&[u8]| {

@@ -1,7 +1,7 @@
-//! How many proxies a request passes.
+//! Hop limits and loop detection.
 //!
-//! `Max-Forwards` says how many more there may be (RFC 9110 §7.6.2). With it, somebody can find out what each proxy on the
-//! way does. `CDN-Loop` says who they were (RFC 8586), so that a request ends which comes back here again and again.
+//! `Max-Forwards` limits how many more proxies a request may pass (RFC 9110 §7.6.2), so that a client can inspect each
+//! hop. `CDN-Loop` lists the proxies already passed (RFC 8586), so that a forwarding loop can be stopped.
 
 use std::sync::Arc;
 
@@ -14,15 +14,15 @@ use super::super::{
 
 const MAX_FORWARDS: &str = "Max-Forwards";
 
-/// The field that names the proxies on the way. `Via` would do as well, but nginx compresses nothing for a request with it.
+/// The header that lists the proxies passed. `Via` would work too, but nginx disables compression for requests with it.
 const CDN_LOOP: &str = "CDN-Loop";
-/// The name of this proxy in it: that of all fleets, because a way back leads through any of them.
+/// This proxy's identifier in `CDN-Loop`. It is the same for all fleets, because a loop may pass through any of them.
 const CDN_ID: &[u8] = b"flotilla";
-/// How many of those before this one a request may have passed. Nobody has ten proxies of this kind in a row.
+/// Number of earlier Flotilla hops at which a request counts as a loop. No real deployment chains that many.
 const HOPS_MAX: usize = 10;
 
-/// Whether a request comes back here again and again, because a target leads to the app that has it. Otherwise this notes
-/// that it has been here. Requests that come from clients themselves stay as they are.
+/// Whether the request is in a forwarding loop, because a target leads back to its own app. If not, adds this hop to
+/// `CDN-Loop`. Requests without `X-Forwarded-*` come directly from clients and are left unchanged.
 pub(crate) fn is_loop(request: &mut Head) -> bool {
     if !request.has(KnownHeader::XForwarded) {
         return false;
@@ -36,8 +36,8 @@ pub(crate) fn is_loop(request: &mut Head) -> bool {
     false
 }
 
-/// Lowers the count of a request by one. Returns an answer if the request may go no further. Only OPTIONS and TRACE
-/// have this count.
+/// Decrements `Max-Forwards`, which applies only to OPTIONS and TRACE. Returns a local response if it is already zero,
+/// so that the request must not be forwarded.
 pub(crate) fn decrement_max_forwards(request: &mut Head) -> Option<Arc<LocalResponse>> {
     let is_trace = match request.method() {
         b"OPTIONS" => false,
@@ -47,7 +47,7 @@ pub(crate) fn decrement_max_forwards(request: &mut Head) -> Option<Arc<LocalResp
     let is_max_forwards =
         |header: &HeaderField<'_>| header.name.eq_ignore_ascii_case(MAX_FORWARDS.as_bytes());
     let value = request.iter().find(is_max_forwards)?.value;
-    // A value that is no number, or too large, limits nothing.
+    // A value that is not a number, or is too large, is ignored.
     let left = std::str::from_utf8(value).ok()?.parse::<u64>().ok()?;
     if let Some(left) = left.checked_sub(1) {
         request.retain(|header| !is_max_forwards(&header));
@@ -58,11 +58,11 @@ pub(crate) fn decrement_max_forwards(request: &mut Head) -> Option<Arc<LocalResp
 }
 
 fn options_response() -> LocalResponse {
-    let body = Bytes::from_static(b"a proxy answers for itself: Max-Forwards is 0\n");
+    let body = Bytes::from_static(b"response from the proxy: Max-Forwards is 0\n");
     LocalResponse { status: 200, header_lines: b"Content-Type: text/plain\r\n".to_vec(), body }
 }
 
-/// The request as it came, without the fields that prove who its sender is (RFC 9110 §9.3.8).
+/// Echoes the request as received, without cookies and credentials (RFC 9110 §9.3.8).
 fn trace_response(request: &Head) -> LocalResponse {
     let mut echoed = request.clone();
     echoed.retain(|header| {

@@ -2,7 +2,7 @@ use super::*;
 
 const MAX: usize = 64 * 1024;
 
-/// Parses a request that is written with one field a line.
+/// Converts a head written with LF line endings to wire format.
 fn to_wire_format(text: &str) -> String {
     format!("{}\r\n\r\n", text.replace('\n', "\r\n"))
 }
@@ -17,7 +17,7 @@ fn check_request(head: &Head) -> Result<Framing, BadRequest> {
     super::check_request(head, &Method::from_bytes(head.method()).unwrap())
 }
 
-/// The fields that go out.
+/// The request head as it is sent upstream.
 fn serialized(head: &Head) -> String {
     let mut out = Vec::new();
     head.write_request_line(&mut out);
@@ -26,7 +26,7 @@ fn serialized(head: &Head) -> String {
     String::from_utf8(out).unwrap()
 }
 
-/// The fields sorted, with names in lower case, and without those that have a test of their own.
+/// The headers, sorted and with lower-case names, except those in `without`.
 fn sorted_headers(head: &Head, without: &[KnownHeader]) -> String {
     let mut lines: Vec<String> = head
         .iter()
@@ -42,7 +42,7 @@ fn sorted_headers(head: &Head, without: &[KnownHeader]) -> String {
 
 const CLIENT: &str = "192.0.2.7:4711";
 
-/// The request after `sanitize_request`, without the four fields that are always added; they have a test.
+/// The request after `sanitize_request`, without the four `X-Forwarded-*` headers, which are tested separately.
 fn forwarded(text_in: &str) -> String {
     let mut head = request(text_in);
     let body = check_request(&head).unwrap();
@@ -52,7 +52,7 @@ fn forwarded(text_in: &str) -> String {
         &ClientInfo::new(CLIENT.parse().unwrap(), 8080, false),
         RequestOptions { upgrade, body, default_host: "target:81" },
     );
-    // The outgoing message must read strictly as the same one, or the next proxy may see another.
+    // The output must parse strictly to the same message, or the next proxy could interpret it differently.
     let out = serialized(&head);
     let mut reparsed = Head::default();
     assert_eq!(reparsed.parse_request(out.as_bytes(), MAX), Ok(Some(out.len())), "{out}");
@@ -179,7 +179,7 @@ fn connect_requires_one_host_and_port_and_no_body() {
     ] {
         let head = request(&format!("CONNECT {target} HTTP/1.1\n{headers}"));
         assert_eq!(check_connect(&head), expected, "{target} {headers}");
-        assert_eq!(check_request(&head), Err(Connect), "never unasked");
+        assert_eq!(check_request(&head), Err(Connect), "CONNECT is rejected by default");
     }
     assert_eq!(check_connect(&request("CONNECT a:443 HTTP/1.0\nHost: a:443")), Err(Connect));
 }

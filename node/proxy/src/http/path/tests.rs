@@ -32,7 +32,7 @@ fn paths_are_normalized() {
         ("//admin", "/admin"),
         ("/a///b//", "/a/b/"),
         ("/a//../b", "/b"),
-        // Only some targets take these for separators.
+        // Only some servers treat these as separators.
         ("/@scope%2fname", "/@scope%2Fname"),
         ("/a%5cb\\c", "/a%5Cb\\c"),
         ("/a/..%2fb", "/a/..%2Fb"),

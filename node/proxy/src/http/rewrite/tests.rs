@@ -166,7 +166,7 @@ fn framing_headers_and_line_breaks_are_rejected() {
 }
 
 proptest! {
-    /// Whatever edits are accepted, the changed head reads back as the same head.
+    /// For any accepted edits, the edited request head parses back to the same head.
     #[test]
     fn an_edited_request_reparses_strictly_to_the_same_message(
         target in "/[!-~]{0,20}", name in "[!-~]{1,8}", value in "[ -~\t\u{0}-\u{2}\r\n]{0,12}",

@@ -1,19 +1,19 @@
-//! Decides whether a path is safe to forward, given that the target may read it differently than the router. Pure.
+//! Decides whether a path is safe to forward, given that the upstream may interpret it differently than the router. Pure.
 
 use super::{Route, RouteDestination, RouteFilters, RouteRequest, Router, RuleAction};
 use crate::http::{headers::BadRequest, path};
 
-/// Who decides on the path of a request.
+/// The components that make decisions based on the request path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PathConsumers {
-    /// Only routes, whose decision can be repeated for every reading of the path.
+    /// Only routes, which can be matched again for every interpretation of the path.
     Routes,
-    /// Also an authorization service, a filter or a layer. They are called once, with the normalised path, so every
-    /// reading must keep the segments that they saw.
+    /// Also an authorization service, a filter or a layer. These are called once, with the normalised path, so every
+    /// interpretation must have the same segments as that path.
     External,
 }
 
-/// The spelling of a path that a target may receive.
+/// Which form of the path is safe to send upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SafePath {
     AsSent,
@@ -21,8 +21,9 @@ pub(crate) enum SafePath {
 }
 
 impl Router {
-    /// Verifies that every reading of a path takes `route`, which its normalised form in `request` has matched. `sent`:
-    /// the client's spelling. Returns the route to use, and the spelling to forward.
+    /// Verifies that every interpretation of a path matches `route`, which its normalised form in `request` has
+    /// matched. `sent` is the path as the client sent it. Returns the route to use, and the form of the path to
+    /// forward.
     pub(crate) fn check_ambiguity<'a>(
         &'a self,
         request: &RouteRequest<'_>,
@@ -32,7 +33,8 @@ impl Router {
     ) -> Result<(Route<'a>, SafePath), BadRequest> {
         let is_safe = |path: &str| self.is_unambiguous(path, request, route.index, consumers);
         let (route, is_sent_safe) = match route.destination {
-            // No target reads the path, so the decision on its normal form is final. A redirect may repeat the spelling.
+            // No upstream receives the path, so the match on its normal form is final. A redirect may echo the path as
+            // sent.
             RouteDestination::DirectResponse(_) => (route, sent == request.path || is_safe(sent)),
             RouteDestination::Pool(_) | RouteDestination::Split(_) if is_safe(request.path) => {
                 (route, path::has_same_interpretations(sent, request.path) || is_safe(sent))
@@ -45,8 +47,8 @@ impl Router {
         Ok((route, if is_sent_safe { SafePath::AsSent } else { SafePath::Normalized }))
     }
 
-    /// The route of `/a.css` for `/a.css;jsessionid=1`, if it does all that `route` does and adds only changes to response
-    /// headers. Then no header that either reading calls for is missing.
+    /// Returns the route of `/a.css` for `/a.css;jsessionid=1`, if it does everything that `route` does and adds only
+    /// response header edits. Then no header that either interpretation requires is missing.
     ///
     /// The opposite case stays ambiguous: `/account;x.css` must not get the `Cache-Control` of a route for style sheets.
     fn route_without_parameters(&self, request: &RouteRequest<'_>, route: Route<'_>) -> Option<Route<'_>> {
@@ -58,7 +60,7 @@ impl Router {
         (is_extended && other.pool()? == route.pool()?).then_some(other)
     }
 
-    /// Whether a target may receive `path` for a request that took `route`.
+    /// Whether `path` is safe to send upstream for a request that matched `route`.
     fn is_unambiguous(
         &self,
         path: &str,
@@ -83,7 +85,7 @@ impl Router {
     }
 
     /// The pool of a route that forwards requests unchanged. Such routes differ at most in their timeout, so a client
-    /// gains nothing by taking one for another, unless each has its own rate limit.
+    /// gains nothing by matching one instead of another, unless each has its own rate limit.
     fn plain_pool(&self, route: Option<usize>) -> Option<usize> {
         if self.has_per_route_rate_limit {
             return None;
@@ -95,7 +97,7 @@ impl Router {
 }
 
 impl RouteFilters {
-    /// Whether both send a target the same request, and this one makes all of `base`'s changes to the response.
+    /// Whether `self` and `base` send the same request upstream, and `self` includes all of `base`'s response edits.
     fn extends(&self, base: &RouteFilters) -> bool {
         let RouteFilters { timeout: _, rewrite, request, response, mirror } = self;
         [rewrite, &base.rewrite].iter().all(|rewrite| rewrite.is_empty())

@@ -1,6 +1,6 @@
-//! Rules in CEL: an expression over a request that decides whether a route takes it.
+//! CEL route conditions: an expression over the request that decides whether a route matches.
 //!
-//! An expression is compiled once. Its variables are made only when it names them.
+//! An expression is compiled once. Its variables are built lazily, only when it refers to them.
 
 use std::{
     borrow::Cow,
@@ -23,21 +23,21 @@ use http::Method;
 use super::{CompileError, PathForm, RouteRequest, Spellings, matcher::query_parameters};
 use crate::{config::RouteConfig, http::head::Head};
 
-/// Longest expression, in bytes. Together with the limit on fields, this limits what one evaluation can cost.
+/// Maximum length of an expression, in bytes. Together with the limit on headers, this bounds the cost of one evaluation.
 const EXPRESSION_BYTES_MAX: usize = 1024;
 
 thread_local! {
-    /// The functions of CEL, one set per worker. With a shared set, all workers would change the same reference count
-    /// for each request.
+    /// The CEL environment, one per worker. With a shared one, all workers would update the same reference count for
+    /// each request.
     static CEL_ENV: Arc<Env> = Arc::new(standard_env());
 }
 
-/// The standard functions, without optional values.
+/// The standard CEL environment, without optional values.
 fn standard_env() -> Env {
     Env::default().with_optional_support(false).with_stdlib()
 }
 
-/// A compiled expression.
+/// A compiled CEL expression.
 #[derive(Debug)]
 pub(super) struct Expression {
     program: Program,
@@ -65,11 +65,11 @@ impl Expression {
         Ok(Expression { program, spellings })
     }
 
-    /// Whether the rule takes the request.
+    /// Whether the expression is true for the request.
     ///
     /// # Errors
     ///
-    /// The expression cannot be evaluated, or its value is neither true nor false.
+    /// Fails if the expression cannot be evaluated, or its value is not a boolean.
     pub(super) fn accepts(&self, request: &RouteRequest<'_>) -> Result<bool, ExecutionError> {
         let matches_spelling = |path: &str| self.evaluate(request, path).unwrap_or(false);
         Ok(self.evaluate(request, request.path)? || self.spellings.any(request, matches_spelling))
@@ -90,7 +90,7 @@ impl Expression {
     }
 }
 
-/// The variables of an expression, found by their whole names, such as `request.path`.
+/// The variables of an expression, resolved by their qualified names, such as `request.path`.
 struct Variables<'a> {
     host: &'a str,
     path: &'a str,
@@ -116,11 +116,11 @@ impl VariableResolver for Variables<'_> {
     }
 }
 
-/// Header fields, found by their names in any case (RFC 9110 §5.1).
+/// The request headers as a CEL map with case-insensitive lookup (RFC 9110 §5.1).
 #[derive(Clone, Debug)]
 struct CelHeaders<'a>(CelMap<'a>);
 
-/// The name in lower case; `None` if it already is.
+/// Returns a header name in lower case; `None` if it is already lower case or not a string.
 fn lowercased(name: &dyn Val) -> Option<CelString<'static>> {
     let name = name.downcast_ref::<CelString<'_>>()?.inner();
     name.bytes().any(|byte| byte.is_ascii_uppercase()).then(|| CelString::from(name.to_ascii_lowercase()))
@@ -197,8 +197,7 @@ impl Indexer for CelHeaders<'_> {
     }
 }
 
-/// The header fields by their names in lower case. Several fields of one name are joined, as if they had come in one
-/// line (RFC 9110 §5.3).
+/// The headers, keyed by lower-case name. Repeated headers are merged into one value (RFC 9110 §5.3).
 fn headers(head: Option<&Head>) -> CelMap<'_> {
     let mut merged: HashMap<String, Cow<'_, str>> = HashMap::new();
     for header in head.into_iter().flat_map(|head| head.iter()) {
@@ -217,7 +216,7 @@ fn headers(head: Option<&Head>) -> CelMap<'_> {
     to_cel_map(merged)
 }
 
-/// The parameters of the query by name; of several with one name, the first. Nothing is decoded.
+/// The query parameters by name, not decoded. If a name is repeated, the first value is used.
 fn query(head: Option<&Head>) -> CelMap<'_> {
     let mut values: HashMap<String, Cow<'_, str>> = HashMap::new();
     let query = head.map_or("", Head::query);

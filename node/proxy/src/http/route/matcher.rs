@@ -1,4 +1,4 @@
-//! Conditions of a route beyond host, path and method.
+//! The header, query and CEL matchers of a route.
 
 use cel::ExecutionError;
 use http::Method;
@@ -17,30 +17,30 @@ use crate::{
     metrics::LocalCounter,
 };
 
-/// Longest pattern, in bytes. Matching takes time in proportion to the length of the pattern and of the text (the
-/// `regex` crate never goes back), so this and [`PROGRAM_BYTES_MAX`] limit what a request can cost.
+/// Maximum length of a regex, in bytes. Matching time is proportional to the length of the pattern and of the text (the
+/// `regex` crate never backtracks), so this and [`PROGRAM_BYTES_MAX`] bound the cost of a request.
 const PATTERN_BYTES_MAX: usize = 1024;
-/// Largest compiled pattern, in bytes.
+/// Maximum size of a compiled regex, in bytes.
 const PROGRAM_BYTES_MAX: usize = 128 * 1024;
 
-/// A request, as routes look at it.
+/// The parts of a request that routes match against.
 #[derive(Clone, Copy)]
 pub(crate) struct RouteRequest<'a> {
-    /// The `Host` field as it came, in any case, with or without a port.
+    /// The `Host` header as received, in any case, with or without a port.
     pub(crate) host: &'a [u8],
     /// The path without the query.
     pub(crate) path: &'a str,
-    /// Whether the path may have escapes, which equal the characters that they stand for.
+    /// Whether the path may have percent-escapes, which compare equal to the characters that they encode.
     pub(crate) is_encoded: bool,
-    /// The path as the client sent it, for conditions that name a spelling. `None` if it is plain, or has dot segments:
-    /// then it may stand for quite another path.
+    /// The path as the client sent it, for conditions that match a specific encoding. `None` if it needed no
+    /// normalisation, or has dot segments and so may resolve to an entirely different path.
     pub(crate) sent_path: Option<&'a str>,
     pub(crate) method: &'a Method,
     /// The address of the client, as text.
     pub(crate) client: &'a [u8],
-    /// The whole head as it came. `None`: only a host name is known.
+    /// The request head as received. `None` if only a host name is known.
     pub(crate) head: Option<&'a Head>,
-    /// Counts rules that could not be evaluated.
+    /// Counts CEL expressions that failed to evaluate.
     pub(crate) eval_failures: Option<&'a LocalCounter>,
 }
 
@@ -63,7 +63,7 @@ impl<'a> RouteRequest<'a> {
         }
     }
 
-    /// Marks the path as the normalised form of `sent`, which is not plain.
+    /// Marks the path as the normalised form of `sent`, a path that has escapes or otherwise needed normalisation.
     pub(crate) fn with_sent_path(self, sent: &'a str) -> RouteRequest<'a> {
         RouteRequest {
             is_encoded: true,
@@ -72,7 +72,7 @@ impl<'a> RouteRequest<'a> {
         }
     }
 
-    /// A TLS session, of which only the name that it asks for is known.
+    /// Describes a TLS session, for which only the server name (SNI) is known.
     pub(crate) fn from_server_name(name: &'a str) -> RouteRequest<'a> {
         RouteRequest {
             host: name.as_bytes(),
@@ -96,7 +96,7 @@ impl<'a> RouteRequest<'a> {
     }
 }
 
-/// Conditions that must all be true.
+/// The header, query and CEL conditions of a route, all of which must match.
 #[derive(Debug)]
 pub(super) struct Matchers {
     headers: Vec<ValueMatcher>,
@@ -104,7 +104,7 @@ pub(super) struct Matchers {
     expression: Option<Expression>,
 }
 
-/// A condition on the values of one header field or query parameter.
+/// A condition on the values of one header or query parameter.
 #[derive(Debug)]
 struct ValueMatcher {
     name: Box<[u8]>,
@@ -144,11 +144,11 @@ impl Matchers {
             })
             && self.expression.as_ref().is_none_or(|expression| {
                 expression.accepts(request).unwrap_or_else(|error| {
-                    // A rule that asks for something the request does not have is false, not broken.
+                    // An expression that refers to a missing key is false, and not an error.
                     if matches!(error, ExecutionError::NoSuchKey(_)) {
                         return false;
                     }
-                    tracing::debug!(%error, "a rule cannot be evaluated");
+                    tracing::debug!(%error, "failed to evaluate a route expression");
                     if let Some(eval_failures) = request.eval_failures {
                         eval_failures.inc();
                     }
@@ -183,7 +183,7 @@ impl ValueMatcher {
         }
     }
 
-    /// Whether one of the values fits. Values of a query may be percent-encoded.
+    /// Whether any of the query values matches, either as sent or percent-decoded.
     fn matches_decoded<'a>(&self, mut values: impl Iterator<Item = &'a [u8]>) -> bool {
         match &self.value {
             ValueCondition::Exact(exact) => values.any(|value| equals_decoded(value, exact)),
@@ -198,7 +198,7 @@ impl ValueMatcher {
     }
 }
 
-/// Whether `sent` is `meant`, perhaps percent-encoded: clients choose which characters they encode.
+/// Whether `sent` equals `expected`, before or after percent-decoding: clients choose which characters they encode.
 fn equals_decoded(sent: &[u8], expected: &[u8]) -> bool {
     sent == expected || has_escapes(sent) && decoded(sent).eq(expected.iter().copied())
 }
@@ -207,7 +207,7 @@ fn has_escapes(sent: &[u8]) -> bool {
     memchr::memchr2(b'%', b'+', sent).is_some()
 }
 
-/// Decodes a value as forms encode it: `%20` and `+` are spaces. A `%` that begins no escape stays as it is.
+/// Decodes a form-urlencoded value: `%20` and `+` are spaces. A `%` that does not start an escape is kept.
 fn decoded(sent: &[u8]) -> impl Iterator<Item = u8> + '_ {
     let digit = |byte: &u8| char::from(*byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
     let mut rest = sent;
@@ -240,7 +240,7 @@ pub(super) fn compile_route_pattern(route: &RouteConfig, text: &str) -> Result<R
     compile_pattern(text).map_err(compile_error)
 }
 
-/// Compiles a pattern. It matches bytes and not characters, so that no class has more than 256 members.
+/// Compiles a regex. It matches bytes and not characters, so that no class has more than 256 members.
 pub(crate) fn compile_pattern(text: &str) -> Result<Regex, String> {
     if text.len() > PATTERN_BYTES_MAX {
         return Err(format!("longer than {PATTERN_BYTES_MAX} bytes"));

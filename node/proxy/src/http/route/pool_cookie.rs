@@ -1,15 +1,15 @@
 //! The cookie that keeps a session in the pool that created it. Pure.
 //!
-//! A target invents the value of its session cookie, so the hash of that value may select another pool. Whenever a
-//! response sets the session cookie, the proxy therefore adds a second cookie that names the pool. It has the same
-//! attributes, so both are sent and expire together, and every node can read it without shared state.
+//! The target generates the value of its session cookie, so the hash of that value may select a different pool.
+//! Whenever a response sets the session cookie, the proxy therefore adds a second cookie that identifies the pool. It
+//! has the same attributes, so both are sent and expire together, and every node can read it without shared state.
 
 use crate::{http::head::Head, upstream::hash_key};
 
-/// Appended to the name of the session cookie, which keeps a prefix such as `__Host-` in effect.
+/// Appended to the name of the session cookie. Using a suffix keeps a prefix such as `__Host-` in effect.
 const SUFFIX: &str = "-flotilla-pool";
 
-/// The cookie for one pool of a split.
+/// The affinity cookie for one pool of a traffic split.
 #[derive(Debug)]
 pub(crate) struct PoolCookie {
     /// The name of the target's session cookie.
@@ -29,7 +29,7 @@ impl PoolCookie {
         hash_key::find_cookie(header_values(request, "cookie"), &self.name) == Some(self.value.as_bytes())
     }
 
-    /// Adds the cookie to a response once for each time that it sets or deletes the session cookie.
+    /// Adds this cookie to a response, once for each `Set-Cookie` header that sets or deletes the session cookie.
     pub(crate) fn add_to(&self, response: &mut Head) {
         let attributes = |line: &[u8]| {
             let (pair, attributes) = line.split_at(memchr::memchr(b';', line).unwrap_or(line.len()));

@@ -1,16 +1,16 @@
-//! Conditions that spell out something that normalisation changes, such as `%2f`, and so would never match the
-//! normalised path alone. Pure.
+//! Supports path conditions that contain something that normalisation changes, such as `%2f`, and so would never match
+//! the normalised path alone. Pure.
 
 use super::{PathForm, RouteRequest};
 use crate::http::path;
 
-/// The spellings of a path that a regex or an expression is compared with, besides the normalised one.
+/// The other encodings of a path that a condition is matched against, besides the normalised path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Spellings {
     None,
     /// The path as it was sent, and [`path::alternate_spellings`].
     Encoded,
-    /// Also all of them with `~` encoded, so that even a plain path has other spellings.
+    /// Like `Encoded`, and also each form with `~` percent-encoded, which applies even to a path without escapes.
     EncodedTilde,
 }
 
@@ -23,7 +23,7 @@ impl Spellings {
         }
     }
 
-    /// Whether `matches` holds for one of these spellings of the request's path.
+    /// Whether `matches` is true for any of these encodings of the request path.
     pub(super) fn any(self, request: &RouteRequest<'_>, matches: impl Fn(&str) -> bool) -> bool {
         let with_tilde = |path: &str| {
             self == Spellings::EncodedTilde && path::encode_tildes(path).any(|path| matches(&path))

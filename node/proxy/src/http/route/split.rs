@@ -1,4 +1,4 @@
-//! A route to several pools: chooses one of them for each request, by weight.
+//! A weighted traffic split: selects one of a route's pools for each request.
 
 use std::sync::Arc;
 
@@ -9,16 +9,16 @@ use crate::{
     upstream::{self, hash_key::mix},
 };
 
-/// Mixed into the key, so that strategies which hash the same key choose independently. Otherwise each pool would see
-/// only a part of the keys.
+/// Mixed into the hash key, so that the split is independent of load balancers that hash the same key. Otherwise each
+/// pool would receive only part of the key space.
 const SALT: u64 = 0x5371_6c69_7421_0001;
 
 /// Pools with their weights.
 #[derive(Debug)]
 pub(crate) struct Split {
-    /// The pools in the order of their names: where the stretch of each one ends, and its index.
+    /// The cumulative weight and the index of each pool, sorted by pool name.
     cumulative_weights: Vec<(u64, usize)>,
-    /// The part of a request that ties it to one pool, such as a cookie; `None`: every request is drawn anew.
+    /// The part of a request that pins it to one pool, such as a cookie. With `None`, each request is assigned at random.
     pub(crate) sticky: Option<HashOn>,
     /// The index and the cookie of each pool; empty unless the split is sticky by cookie.
     cookies: Vec<(usize, Arc<PoolCookie>)>,
@@ -41,7 +41,7 @@ impl Split {
         if end == 0 {
             return Err(CompileError::NoWeight { route: route.name.clone() });
         }
-        // A pool of weight 0 gets nothing, not even the sessions that began there.
+        // A pool with weight 0 receives no traffic, not even its existing sticky sessions.
         let mut is_weighted = weights.iter().map(|(_, weight)| *weight > 0);
         cumulative_weights.retain(|_| is_weighted.next() == Some(true));
         weights.retain(|(_, weight)| *weight > 0);
@@ -57,23 +57,23 @@ impl Split {
         Ok(Split { cumulative_weights, sticky: config.sticky.clone(), cookies })
     }
 
-    /// The indexes of the pools that get requests.
+    /// The indexes of the pools that receive requests.
     pub(crate) fn pools(&self) -> impl Iterator<Item = usize> {
         self.cumulative_weights.iter().map(|(_, pool)| *pool)
     }
 
-    /// The cookie that names a pool; `None` unless the split is sticky by cookie.
+    /// The affinity cookie for a pool; `None` unless the split is sticky by cookie.
     pub(crate) fn cookie(&self, pool: usize) -> Option<Arc<PoolCookie>> {
         self.cookies.iter().find(|(index, _)| *index == pool).map(|(_, cookie)| Arc::clone(cookie))
     }
 
-    /// The pool that the cookie of a request names.
+    /// The pool that the request's affinity cookie identifies.
     pub(crate) fn pool_in_cookie(&self, request: &Head) -> Option<usize> {
         self.cookies.iter().find(|(_, cookie)| cookie.is_in(request)).map(|(pool, _)| *pool)
     }
 
-    /// The index of the pool for a request. Equal keys get the same pool as long as the weights stay; `random` decides
-    /// for requests without a key.
+    /// Returns the index of the pool for a request. Equal keys get the same pool as long as the weights are unchanged;
+    /// `random` is used for requests without a key.
     pub(crate) fn choose(&self, key: Option<u64>, random: u64) -> usize {
         let total = self.cumulative_weights.last().map_or(0, |(end, _)| *end);
         let point = upstream::scale(key.map_or(random, |key| mix(key ^ SALT)), total);

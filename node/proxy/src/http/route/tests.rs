@@ -10,8 +10,8 @@ struct TestRouter {
     names: Vec<String>,
 }
 
-/// Parses a route: `name host[,host] path [METHOD,..]`. `-` leaves a part out, and a path that ends in `*` is a prefix.
-/// The name is also that of the pool.
+/// Builds a router from lines of the form `name host[,host] path [METHOD,..]`. `-` omits a part, and a path that ends
+/// in `*` is a prefix. Each route forwards to a pool with the same name.
 fn router(lines: &[&str]) -> TestRouter {
     let mut pools = vec!["default".to_owned()];
     let list = |text: &str| match text {
@@ -291,7 +291,10 @@ fn headers_and_query_parameters_narrow_a_route() {
         let failed = LocalCounter::noop();
         let found = router.route(&RouteRequest::new(&head, &Method::GET, &client_info, &failed)).is_some();
         assert_eq!(found, should_match, "{headers} {query}: {text}");
-        assert!(router.route(&RouteRequest::from_server_name("h")).is_none(), "a name alone has neither");
+        assert!(
+            router.route(&RouteRequest::from_server_name("h")).is_none(),
+            "a TLS session has no headers or query"
+        );
     }
 }
 
@@ -345,7 +348,7 @@ fn an_expression_matches_when_true_and_evaluation_errors_are_counted() {
         }];
         let error =
             Router::compile(&routes, &["p".to_owned()], PathForm::Normalized).unwrap_err().to_string();
-        assert!(error.starts_with("route `r`: the rule cannot be: "), "{error}");
+        assert!(error.starts_with("route `r`: invalid expression: "), "{error}");
     }
 }
 
@@ -395,7 +398,7 @@ fn connect_matches_only_routes_that_accept_it() {
         let error = Router::compile(std::slice::from_ref(&route), &pools, PathForm::Normalized).unwrap_err();
         assert_eq!(error, CompileError::Connect { route: route.name });
     }
-    // The name that a TLS client asks for is no request.
+    // Routing a TLS session by SNI is not a CONNECT request.
     assert!(
         Router::compile(&[any], &pools, PathForm::Normalized)
             .unwrap()
@@ -420,7 +423,7 @@ fn a_split_gives_each_pool_its_share_and_equal_keys_the_same_pool() {
         let Some(Route { destination: RouteDestination::Split(split), .. }) =
             router.route(&RouteRequest::from_server_name("h"))
         else {
-            panic!("it is split")
+            panic!("expected a split")
         };
         let mut counts = [0_u32; 3];
         for n in 0..100_000_u64 {
@@ -437,9 +440,12 @@ fn a_split_gives_each_pool_its_share_and_equal_keys_the_same_pool() {
         assert_eq!(spread(&split(&[("c", 1)]).unwrap(), keyed), [0, 0, 100_000]);
     }
     let compile_error = |weights| split(weights).unwrap_err().to_string();
-    assert_eq!(compile_error(&[("a", 0), ("b", 0)]), "route `r`: no pool has any weight");
-    assert_eq!(compile_error(&[]), "route `r`: no pool has any weight");
-    assert_eq!(compile_error(&[("q", 1)]), "route `r`: there is no pool `q`");
+    assert_eq!(
+        compile_error(&[("a", 0), ("b", 0)]),
+        "route `r`: at least one pool must have a non-zero weight"
+    );
+    assert_eq!(compile_error(&[]), "route `r`: at least one pool must have a non-zero weight");
+    assert_eq!(compile_error(&[("q", 1)]), "route `r`: unknown pool `q`");
 }
 
 #[test]
@@ -449,7 +455,7 @@ fn compile_errors_name_the_route_and_the_cause() {
         Router::compile(&[route], &["p".to_owned()], PathForm::Normalized).unwrap_err().to_string()
     };
     let pool = RouteConfig { to: RouteTo::Pool("q".to_owned()), ..good.clone() };
-    assert_eq!(compile_error(pool), "route `r`: there is no pool `q`");
+    assert_eq!(compile_error(pool), "route `r`: unknown pool `q`");
     let method = RouteConfig { methods: vec!["GE T".to_owned()], ..good.clone() };
     assert_eq!(compile_error(method), "route `r`: `GE T` is not an HTTP method");
     for path in [PathMatch::Prefix("v1".to_owned()), PathMatch::Exact("v1".to_owned())] {
@@ -460,13 +466,13 @@ fn compile_errors_name_the_route_and_the_cause() {
     for pattern in ["(", "a{9999}{9999}", &long] {
         let path = RouteConfig { path: Some(PathMatch::Regex(pattern.to_owned())), ..good.clone() };
         let error = compile_error(path);
-        assert!(error.starts_with(&format!("route `r`: the pattern `{pattern}`: ")), "{error}");
+        assert!(error.starts_with(&format!("route `r`: invalid regex `{pattern}`: ")), "{error}");
     }
     for host in ["", "*", "*.", ".*", "a..b", "a b", "*.a.*", "a*", "*.*.b", "a:80", "[::1", "http://a"] {
         let route = RouteConfig { hosts: vec![host.to_owned()], ..good.clone() };
         assert_eq!(
             compile_error(route),
-            format!("route `r`: `{host}` is no host name, and neither `*.` nor `.*` with one")
+            format!("route `r`: invalid host `{host}`: expected a host name, `*.NAME` or `NAME.*`")
         );
     }
 }

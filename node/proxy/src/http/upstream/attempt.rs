@@ -1,4 +1,4 @@
-//! Sends a request on a connection and waits for the head of its response.
+//! A single upstream attempt: sends the request on a connection and waits for the response head.
 
 use std::{
     future::poll_fn,
@@ -26,10 +26,10 @@ const EXPECT_WAIT: Duration = Duration::from_secs(1);
 /// How many bytes of interim responses may precede the final one (RFC 9110 §15.2). They are buffered for a client that
 /// does not read. The limit is not a count, because a long operation may send `102 Processing` every few seconds.
 const INTERIM_BYTES_MAX: usize = 256 * 1024;
-/// What an interim response counts for besides its headers, in bytes.
+/// The size that each interim response is charged in addition to its headers, in bytes.
 const INTERIM_OVERHEAD: usize = 32;
-/// How long an endpoint may accept nothing of a request body. This is below the `TCP_USER_TIMEOUT` of the connection,
-/// which would look like a reset and cause a 502 instead of a 504.
+/// How long sending a request body to an endpoint may stall. This is below the connection's `TCP_USER_TIMEOUT`, whose
+/// expiry would look like a reset and cause a 502 instead of a 504.
 const SEND_TIMEOUT: Duration = Duration::from_secs(55);
 
 struct Attempt<'a, F> {
@@ -41,18 +41,18 @@ struct Attempt<'a, F> {
     request_writer: &'a mut MessageWriter,
     response: &'a mut Head,
     upload: UploadState,
-    /// Whether there is a body that the endpoint has not taken yet.
+    /// Whether the request has a body that is not fully sent yet.
     has_body: bool,
-    /// What of the request had moved before.
+    /// How many bytes of the request had been written before this attempt.
     written_before: u64,
     interim_bytes: usize,
-    /// Whether the upload waits for the endpoint to accept data, and not for the sender to provide it.
+    /// Whether the upload waits for the endpoint to accept data, rather than for the client to provide it.
     is_blocked: bool,
-    /// How long the sender may pause.
+    /// How long the client may pause while sending the body.
     read_timeout: Duration,
-    /// How long the endpoint may accept nothing of the body.
+    /// How long sending the body to the endpoint may stall.
     send_timeout: Duration,
-    /// How long the endpoint may take once it has the request.
+    /// How long the endpoint may take to respond after it has received the request.
     response_timeout: Duration,
 }
 
@@ -65,8 +65,8 @@ fn min_timeout(one: Duration, other: Duration) -> Duration {
     }
 }
 
-/// Sends the request of `question`. Returns how much of it the endpoint has taken when it answers.
-#[expect(clippy::manual_async_fn, reason = "that has room for its arguments twice")]
+/// Sends the request and reads the response head. Returns how far the upload had progressed by then.
+#[expect(clippy::manual_async_fn, reason = "an async fn stores its arguments twice")]
 pub(super) fn send<F: RequestSource>(
     worker: &Worker,
     worker_config: &WorkerConfig,
@@ -80,7 +80,7 @@ pub(super) fn send<F: RequestSource>(
         let config = &worker_config.local.generation.config;
         let metrics = &worker_config.local.metrics;
         let UpstreamRequest { request, request_writer, response, has_body, expects_continue, .. } = req;
-        // A gRPC stream may be silent for longer than an upload.
+        // A gRPC stream may be idle for longer than an upload.
         let is_stream = required_protocol == UpstreamProtocol::Http2;
         let mut attempt = Attempt {
             worker,
@@ -113,8 +113,7 @@ impl<F: RequestSource> Attempt<'_, F> {
             sent.map_err(AttemptError::from)?;
             self.source.expect_trailers();
             if self.upload == UploadState::AwaitingContinue {
-                // In HTTP/2 an unwanted body costs one stream and not the connection, so there is no waiting for a `100
-                // Continue`.
+                // In HTTP/2 an unwanted body costs only the stream, not the connection, so do not wait for `100 Continue`.
                 self.upload = UploadState::Sending;
                 self.source.send_continue();
             }
@@ -193,7 +192,7 @@ impl<F: RequestSource> Attempt<'_, F> {
         Ok(())
     }
 
-    /// Ready with a head: whether it is that of the final response.
+    /// Reads a response head. Returns `true` for the final response, `false` for an interim one.
     fn poll_head(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, AttemptError>> {
         match ready!(self.conn.poll_head(cx, &self.worker.buffers, self.metrics, self.response)) {
             Ok(()) => {}
@@ -220,7 +219,7 @@ impl<F: RequestSource> Attempt<'_, F> {
         Poll::Ready(Ok(false))
     }
 
-    /// The body is wanted now.
+    /// Stops waiting for the endpoint's `100 Continue`, and signals the client to send the body.
     fn start_body(&mut self) {
         self.upload = UploadState::Sending;
         self.source.send_continue();

@@ -1,53 +1,54 @@
-//! Why a request that was sent has no response, and whether it may be sent again. Pure.
+//! Why an upstream attempt produced no response, and whether the request may be retried. Pure.
 
 use super::super::{body::BodyError, error::ProxyError, head::MalformedHead, upstream_conn::HeadError};
 use crate::upstream::retry::RetryReason;
 
-/// How many connections in a row may end, or be full, before the endpoint looked at the request. The request goes over
-/// another one each time.
+/// Maximum number of transparent retries of a request whose connection closed, or was at capacity, before the endpoint
+/// processed it. Each retry uses another connection.
 const TRANSPARENT_RETRIES_MAX: u32 = 3;
 
-const TRUNCATED: &str = "the endpoint broke off\n";
+const TRUNCATED: &str = "the endpoint did not send a complete response\n";
 const MALFORMED: &str = "the endpoint sent a malformed response\n";
 const HEAD_TOO_LARGE: &str = "the response of the target has more than 1000 headers or 64 KiB of them\n";
 
-/// Why a request that was sent has no response.
+/// Why an upstream attempt produced no response.
 pub(super) enum AttemptError {
-    /// The endpoint closed the connection without a byte of a response. `is_unsent`: none of the request had left
-    /// either.
+    /// The endpoint closed the connection without sending any response bytes. `is_unsent`: no request bytes had been
+    /// sent either.
     Stale {
         is_unsent: bool,
     },
-    /// The connection ended before the endpoint looked at the request.
+    /// The connection closed before the endpoint processed the request.
     Unprocessed,
-    /// The endpoint says that it has done nothing with the request (RFC 9113 §8.7).
+    /// The endpoint refused the stream without processing the request (RFC 9113 §8.7).
     Refused,
-    /// The endpoint has refused the request on a connection that may only be full.
+    /// The endpoint refused the stream on a connection that may merely be at its stream limit.
     TooManyStreams,
-    /// The endpoint requires HTTP/1.1 for the request (RFC 9113 §7). `is_unprocessed`: it cannot have acted on it.
+    /// The endpoint requires HTTP/1.1 for the request (RFC 9113 §7). `is_unprocessed`: it cannot have processed the
+    /// request.
     Http1Required {
         is_unprocessed: bool,
     },
-    /// The endpoint broke off after the beginning of a response, or sent interim responses without end.
+    /// The endpoint aborted a response that it had started, or sent too many interim responses.
     Truncated,
-    /// The endpoint answered with something that is no response.
+    /// The endpoint sent something that is not a valid HTTP response.
     Malformed,
     /// The response has too many headers, or too large ones.
     HeadTooLarge,
-    /// The body of the request could not be read to its end.
+    /// The request body could not be read completely.
     Body(BodyError),
-    /// The client no longer waits for a response.
+    /// The client has stopped waiting for the response.
     ClientDisconnected,
     ResponseTimeout,
     UploadTimeout,
-    /// The request was ended from outside, with everything else that still used its generation.
+    /// The request was aborted, along with everything else that still used its generation.
     Aborted,
 }
 
 impl AttemptError {
-    /// Whether to send the request over another connection, even if no retries are set. `may_be_stale`: this was the
-    /// request's first connection, and had been used before. `unseen`: how many connections already ended before the
-    /// endpoint looked at the request.
+    /// Whether to resend the request over another connection, even if no retries are configured. `may_be_stale`: this
+    /// was the request's first connection, and it was a reused one. `retries`: the number of transparent retries so
+    /// far.
     pub(super) fn allows_transparent_retry(
         &self,
         is_idempotent: bool,
@@ -58,7 +59,7 @@ impl AttemptError {
             // The endpoint closed an idle connection while the request was being written.
             AttemptError::Stale { is_unsent } => may_be_stale && (*is_unsent || is_idempotent),
             AttemptError::Unprocessed | AttemptError::TooManyStreams => retries < TRANSPARENT_RETRIES_MAX,
-            // Another connection may have room for the request.
+            // Another connection may have capacity for the request.
             AttemptError::Refused => may_be_stale,
             AttemptError::Http1Required { is_unprocessed } => {
                 (*is_unprocessed || is_idempotent) && retries < TRANSPARENT_RETRIES_MAX
@@ -74,10 +75,10 @@ impl AttemptError {
         }
     }
 
-    /// The kind of trouble that the retry settings know this as; `None`: it is never retried.
+    /// The retry condition that this error corresponds to; `None` if it is never retried.
     pub(super) fn retry_reason(&self) -> Option<RetryReason> {
         match self {
-            // There is no byte of a response, but the endpoint may still have acted on the request.
+            // No usable response arrived, but the endpoint may still have processed the request.
             AttemptError::Stale { .. }
             | AttemptError::Truncated
             | AttemptError::Malformed
@@ -95,7 +96,7 @@ impl AttemptError {
         }
     }
 
-    /// Whether the endpoint is to blame, and not the client.
+    /// Whether the error counts as a failure of the endpoint, as opposed to the client or the proxy.
     pub(super) fn is_endpoint_fault(&self) -> bool {
         match self {
             AttemptError::Stale { .. }
@@ -103,7 +104,7 @@ impl AttemptError {
             | AttemptError::Truncated
             | AttemptError::Malformed
             | AttemptError::ResponseTimeout => true,
-            // The endpoint is up, and only says that it has enough to do.
+            // The endpoint is up, and only reports that it is busy.
             AttemptError::Refused | AttemptError::TooManyStreams => false,
             AttemptError::Http1Required { .. } => false,
             // The endpoint works; the limit is the proxy's.
@@ -182,7 +183,7 @@ mod tests {
                 [get, post]
             );
             let is_retried = failure.allows_transparent_retry(true, false, TRANSPARENT_RETRIES_MAX);
-            assert!(!is_retried, "there is an end to it");
+            assert!(!is_retried, "transparent retries must be limited");
         }
     }
 }

@@ -39,22 +39,22 @@ mod choice;
 
 use choice::{AuthStatus, Choice, Usage};
 
-/// Most idle private connections of one client connection. Beyond that, the oldest one is closed.
+/// Maximum number of idle private connections per client connection. Beyond that, the oldest one is closed.
 const IDLE_MAX: usize = 32;
 /// How long a connection may be busy with one request before others stop waiting for it: it may carry a long poll.
 const BUSY_MAX: Duration = Duration::from_secs(1);
-/// How long a request waits for its turn. It then goes over another connection, where the client has to log in again.
+/// How long a request waits for a busy connection. It then uses another one, on which the client has to log in again.
 const WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// The private upstream connections of one client connection. Clones share them.
 #[derive(Clone, Default)]
 pub(crate) struct PrivateConnections(OnceCell<Rc<Table>>);
 
-/// The client that a request is sent for.
+/// The client on whose behalf a request is sent, and that owns any resulting private connection.
 #[derive(Clone, Copy)]
 pub(crate) struct ConnectionOwner<'a> {
     pub(crate) connections: &'a PrivateConnections,
-    /// Separates the clients that a trusted proxy sends over one connection.
+    /// The client's address. Separates the clients that a trusted proxy multiplexes over one connection.
     pub(crate) address: &'a IpAddr,
 }
 
@@ -75,7 +75,7 @@ pub(super) struct Lease {
 struct Table {
     /// Whether the client can send several requests at once.
     is_multiplexed: bool,
-    /// In the order of their latest responses.
+    /// Ordered by the time of their most recent response, oldest first.
     entries: RefCell<Vec<Entry>>,
     last_id: Cell<u64>,
     released: Notify,
@@ -85,13 +85,13 @@ struct Entry {
     id: u64,
     scope: Scope,
     status: AuthStatus,
-    /// `None` while a request has the lease.
+    /// The connection while it is idle; `None` while it is leased to a request.
     idle: Option<IdleConnection>,
     /// When the latest lease began, in milliseconds of the worker's clock.
     leased_at: u64,
 }
 
-/// The requests that a connection may carry. It has names and no indexes, to stay valid across generations.
+/// The requests that a private connection may carry. Uses names instead of indexes, so it stays valid across generations.
 #[derive(Clone, PartialEq, Eq)]
 struct Scope {
     app: Arc<str>,
@@ -112,7 +112,7 @@ enum Transport {
 }
 
 impl PrivateConnections {
-    /// For a client connection in HTTP/2 or HTTP/3. Each of its streams gets a clone.
+    /// Creates the set for an HTTP/2 or HTTP/3 client connection. Each of its streams gets a clone.
     pub(crate) fn multiplexed() -> Self {
         Self(OnceCell::from(Rc::new(Table { is_multiplexed: true, ..Table::default() })))
     }
@@ -135,7 +135,7 @@ impl ConnectionOwner<'_> {
 }
 
 impl UpstreamRequest<'_> {
-    /// Whether the request carries a login, or its client has a private connection to its pool.
+    /// Whether the request carries NTLM or Negotiate credentials, or its client has a private connection to its pool.
     pub(in crate::http) fn is_private(&self, worker_config: &WorkerConfig) -> bool {
         let has_connection = |owner: ConnectionOwner<'_>| {
             !owner.connections.is_empty() && owner.has_connection(&worker_config.local.generation, self.pool)
@@ -145,7 +145,7 @@ impl UpstreamRequest<'_> {
 }
 
 impl Lease {
-    /// Leases an existing or a new private connection. `None`: the request goes over a pooled one.
+    /// Leases an existing or a new private connection. `None`: the request uses a pooled connection.
     pub(super) async fn acquire(
         worker: &Worker,
         worker_config: &WorkerConfig,
@@ -200,8 +200,8 @@ impl Lease {
         self.is_reused
     }
 
-    /// An open connection to `endpoint` for the next attempt: the client's own, or an idle HTTP/1.1 connection that
-    /// leaves the pool for good.
+    /// Returns an open connection to `endpoint` for the next attempt: the client's own, or an idle HTTP/1.1 connection
+    /// that is permanently removed from the pool.
     pub(super) fn checkout(
         &mut self,
         cx: &mut Context<'_>,
@@ -229,7 +229,7 @@ impl Lease {
         UpstreamConn::http2(self.http2.insert(connection).new_stream())
     }
 
-    /// Records how far the login is after this response.
+    /// Updates the connection's authentication status from this response.
     pub(super) fn record(&self, response: &Head) {
         let is_denied = matches!(response.status(), 401 | 407);
         let is_challenge = connection_auth::is_challenge(response);
@@ -251,7 +251,7 @@ impl Lease {
         entries.push(entry);
     }
 
-    /// Keeps the connection for the client's next request. `link`: `None` if an HTTP/1.1 connection cannot be reused.
+    /// Keeps the connection for the client's next request. `conn`: `None` if an HTTP/1.1 connection cannot be reused.
     pub(super) fn release(&mut self, endpoint: &Rc<LocalEndpoint>, conn: Option<UpstreamConn>) {
         let connection = match conn {
             Some(conn) if conn.is_http2() => self.http2.take().map(Transport::Http2),

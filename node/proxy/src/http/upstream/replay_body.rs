@@ -1,8 +1,7 @@
-//! Keeps the beginning of a request body until there is a response, so that a request the endpoint has not looked at
-//! can go over another connection.
+//! Buffers the start of a request body until a response arrives, so that a request that the endpoint has not processed
+//! can be replayed on another connection.
 //!
-//! Used only on connections that many requests share: there it is usual that a connection ends before the endpoint has
-//! looked at the latest requests.
+//! Used only on multiplexed connections, which routinely close before the endpoint has processed the most recent requests.
 
 use std::task::{Context, Poll};
 
@@ -13,24 +12,24 @@ use crate::http::{
     splice::RemainingBody,
 };
 
-/// Longest body that is kept, in bytes. A longer one can be sent only once.
+/// Largest body that is buffered for replay, in bytes. A larger one can be sent only once.
 const REPLAY_BYTES_MAX: usize = 64 * 1024;
 
-/// The sender of a request, together with what it has sent.
+/// A request source that buffers the body bytes it has produced, so that they can be replayed.
 pub(super) struct ReplayBody<'a, F> {
     source: &'a mut F,
-    /// The bytes that were sent; `None`: nothing is kept.
+    /// The bytes sent so far; `None` if nothing is buffered.
     buffer: Option<Box<ReplayBuffer>>,
-    /// Whether something was sent that is not kept, so the body cannot be sent again.
+    /// Whether bytes were sent without being buffered, so the body cannot be replayed.
     is_truncated: bool,
 }
 
 #[derive(Default)]
 struct ReplayBuffer {
     bytes: Vec<u8>,
-    /// How many of the bytes have been sent over the present connection.
+    /// How many of the bytes have been sent on the current connection.
     position: usize,
-    /// Whether what is sent from now on is kept too.
+    /// Whether further bytes are buffered as they are sent.
     is_recording: bool,
 }
 
@@ -45,8 +44,9 @@ impl<'a, F: RequestSource> ReplayBody<'a, F> {
         ReplayBody { source, buffer: None, is_truncated: false }
     }
 
-    /// Begins anew on another connection. What was kept on the last one is sent again. What was not kept lies in the
-    /// outgoing text already, and only the rest follows. `is_recording`: whether to keep what is sent on the new connection.
+    /// Starts an attempt on another connection. Bytes buffered during the previous attempt are replayed. If that
+    /// attempt did not buffer, its bytes are already in the request writer, and only the rest follows. `is_recording`:
+    /// whether to buffer what is sent in this attempt.
     pub(super) fn start_attempt(&mut self, is_recording: bool) {
         if is_recording || self.buffer.is_some() {
             let buffer = self.buffer.get_or_insert_default();
@@ -61,7 +61,7 @@ impl<'a, F: RequestSource> ReplayBody<'a, F> {
         !self.is_truncated
     }
 
-    /// The bytes that are to be sent once more.
+    /// The buffered bytes that have yet to be replayed.
     fn pending_replay(&self) -> &[u8] {
         self.buffer.as_ref().map_or(&[], |buffer| buffer.remaining())
     }

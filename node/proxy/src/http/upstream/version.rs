@@ -1,4 +1,4 @@
-//! Which version of HTTP a request has to go in. Pure.
+//! Determines which HTTP version a request requires upstream. Pure.
 
 use super::super::head::{Head, KnownHeader};
 use crate::config::UpstreamProtocol;
@@ -6,9 +6,8 @@ use crate::config::UpstreamProtocol;
 const CONTENT_TYPE: &[u8] = b"content-type";
 const GRPC: &[u8] = b"application/grpc";
 
-/// The version of HTTP that a request needs; `Auto`: any will do. A change of protocol or a tunnel takes an HTTP/1.1
-/// connection of its own. gRPC ends with trailers and sends both ways at once, and its servers know only HTTP/2 for
-/// that.
+/// The HTTP version that a request requires; `Auto` if any will do. An upgrade or a CONNECT needs a dedicated HTTP/1.1
+/// connection. gRPC uses trailers and full-duplex streaming, which its servers support only over HTTP/2.
 pub(super) fn required_protocol(request: &Head, has_body: bool) -> UpstreamProtocol {
     if request.get(KnownHeader::Upgrade).is_some() || request.method() == b"CONNECT" {
         UpstreamProtocol::Http1

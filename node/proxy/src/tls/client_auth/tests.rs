@@ -67,7 +67,7 @@ fn policy(bundle: &[&Ca], crls: &str) -> Result<Arc<Policy>, String> {
     )
 }
 
-/// `expected` is a part of the error, or empty for a success.
+/// Checks that `result` is an error that contains `expected`, or a success if `expected` is empty.
 #[track_caller]
 fn check<T>(case: &str, result: Result<T, impl ToString>, expected: &str) {
     let error = result.err().map(|error| error.to_string()).unwrap_or_default();
@@ -135,7 +135,7 @@ fn a_new_ca_or_crl_is_validated_together_with_the_other() {
     let unrelated = crl_pem(&root("other"), 1, &[]).into_bytes();
     for (content, expected) in [(own, ""), (delta, "UnsupportedDeltaCrl"), (unrelated, "no CRL is signed")] {
         std::fs::write(&list, content).unwrap();
-        check("the list", validate(&app, &list), expected);
+        check("the CRL", validate(&app, &list), expected);
     }
     check("the CA", validate(&app, &ca), "no CRL is signed");
 }

@@ -9,7 +9,7 @@ fn pair() -> (String, String) {
     (issuer.pem(), issuer.key().serialize_pem())
 }
 
-/// The objects in a file with the lines where they begin, or why the file is refused.
+/// Returns the kind and first line of each object in a file, or the parse error.
 fn parse_kinds(text: impl AsRef<[u8]>) -> Result<Vec<(Kind, usize)>, String> {
     let found =
         parse_items(&file_watch::strip_bom(text.as_ref().to_vec())).map_err(|error| error.to_string())?;
@@ -36,24 +36,24 @@ fn the_whole_file_is_parsed_in_any_encoding_or_layout() {
     for (case, text) in [
         ("a byte-order mark", format!("\u{feff}{plain}").into_bytes()),
         ("UTF-16", utf16([0xff, 0xfe], u16::to_le_bytes)),
-        ("UTF-16, the other way", utf16([0xfe, 0xff], u16::to_be_bytes)),
+        ("UTF-16, big-endian", utf16([0xfe, 0xff], u16::to_be_bytes)),
         ("CRLF", plain.replace('\n', "\r\n").into_bytes()),
         ("CR", plain.replace('\n', "\r").into_bytes()),
         ("one line", plain.replace('\n', " ").into_bytes()),
-        ("one line with the line ends written out", plain.replace('\n', "\\n").into_bytes()),
+        ("one line with escaped line breaks", plain.replace('\n', "\\n").into_bytes()),
         ("nothing between its lines", plain.replace('\n', "").into_bytes()),
         ("no line end between two files", format!("{}{}{key}", a.trim_end(), b.trim_end()).into_bytes()),
         ("indented", indented.into_bytes()),
         ("text around it", described.into_bytes()),
         ("without padding", plain.replace('=', "").into_bytes()),
         (
-            "labels of old",
+            "legacy labels",
             plain
                 .replace("N CERTIFICATE", "N X509 CERTIFICATE")
                 .replace("D CERT", "D X509 CERT")
                 .into_bytes(),
         ),
-        ("labels exchanged", plain.replace("CERTIFICATE", "PRIVATE KEY").into_bytes()),
+        ("wrong labels", plain.replace("CERTIFICATE", "PRIVATE KEY").into_bytes()),
     ] {
         let read =
             parse_items(&file_watch::strip_bom(text)).unwrap_or_else(|error| panic!("{case}: {error}"));
@@ -73,38 +73,35 @@ fn a_malformed_block_is_reported_with_its_line_and_never_skipped() {
     let line = |text: &str, number: usize| text.lines().nth(number).unwrap().to_owned();
     let without = |text: &str, number: usize| text.replacen(&format!("{}\n", line(text, number)), "", 1);
     let last = b.lines().count() - 1;
-    const NO_END: &str = "what begins here has no END line: the file is cut off or damaged";
-    const MISSING: &str = "some of what begins here is missing";
-    const DASHES: &str = "this line is damaged: it has five plain dashes at either end";
+    const NO_END: &str = "PEM block has no END line: the file is truncated or corrupt";
+    const MISSING: &str = "PEM block is incomplete";
+    const DASHES: &str = "malformed BEGIN or END line: expected five ASCII dashes at each end";
     for (case, text, expected) in [
-        ("cut off", format!("{a}{}", &b[..200]), error_at(second, NO_END)),
+        ("truncated", format!("{a}{}", &b[..200]), error_at(second, NO_END)),
         ("an END line missing", format!("{a}{}{key}", without(&b, last)), error_at(second, NO_END)),
         ("a line missing", format!("{a}{}", without(&b, 3)), error_at(second, MISSING)),
         (
             "a BEGIN line missing",
             format!("{a}{}", without(&b, 0)),
-            error_at(
-                second + last - 1,
-                "an END line without its BEGIN line: what is before it is incomplete",
-            ),
+            error_at(second + last - 1, "END line without a BEGIN line: the PEM block is incomplete"),
         ),
         (
             "another END line",
             format!("{a}{}", b.replace("END CERT", "END PRIVATE KEY")),
-            error_at(second, "the END line of what begins here is of something else, or cut off"),
+            error_at(second, "the END line of this PEM block has a different label or is truncated"),
         ),
         ("a dash missing", format!("{a}{}", &b[1..]), error_at(second, DASHES)),
         ("dashes of a word processor", b.replace("-----", "\u{2014}\u{2014}-"), error_at(1, DASHES)),
         (
-            "a letter that is none",
+            "an invalid character",
             format!("{a}{}", b.replacen(&line(&b, 2), "&quot;", 1)),
-            error_at(second + 2, "there is something in it that is not base64"),
+            error_at(second + 2, "invalid base64 character in PEM block"),
         ),
         ("empty", " \n".to_owned(), error_at(1, "the file is empty")),
         (
             "something else",
             "<html>".to_owned(),
-            error_at(1, "this is no PEM: that has a line `-----BEGIN CERTIFICATE-----`, or one of a key"),
+            error_at(1, "not a PEM file: expected a `-----BEGIN CERTIFICATE-----` line or a private key"),
         ),
     ] {
         assert_eq!(parse_kinds(text), expected, "{case}");
@@ -119,16 +116,16 @@ fn errors_name_the_content_that_was_found_and_give_a_hint() {
         "-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES-128-CBC,00\n\nAAAA\n-----END RSA PRIVATE KEY-----\n",
     );
     for (text, no_certificate, no_key) in [
-        (key.clone(), "are the two files exchanged?", ""),
-        (certificate, "", "a certificate is in there, and no private key"),
+        (key.clone(), "are the two files swapped?", ""),
+        (certificate, "", "found a certificate but no private key"),
         (armoured("ENCRYPTED PRIVATE KEY"), "no certificate", "is encrypted"),
         (legacy, "no certificate", "`openssl pkey -in web.pem -out FILE`"),
         (armoured("OPENSSH PRIVATE KEY"), "no certificate", "ssh-keygen"),
-        (armoured("CERTIFICATE REQUEST"), "the request for a certificate", "no private key"),
+        (armoured("CERTIFICATE REQUEST"), "a certificate signing request", "no private key"),
         (armoured("PKCS7"), "openssl pkcs7 -print_certs", "openssl pkcs12"),
-        (armoured("PUBLIC KEY"), "no certificate", "a public key is in there"),
-        // The parameters that openssl writes before a key of this kind.
-        (format!("{}{key}", armoured("EC PARAMETERS")), "a private key is in there", ""),
+        (armoured("PUBLIC KEY"), "no certificate", "found a public key"),
+        // The parameters that openssl writes before an EC key.
+        (format!("{}{key}", armoured("EC PARAMETERS")), "found a private key", ""),
     ] {
         let pem = Pem::parse(Path::new("web.pem"), &Secret::new(text.into_bytes())).unwrap();
         for (result, expected) in

@@ -1,23 +1,23 @@
-//! Maglev hashing (Eisenbud et al., NSDI 2016): a lookup table in which each endpoint has a share of the places that
-//! matches its weight.
+//! Maglev hashing (Eisenbud et al., NSDI 2016): a lookup table in which each endpoint owns a share of the slots
+//! proportional to its weight.
 //!
-//! This is the most even of the hash strategies, and a pick is one array access. When an endpoint goes, its places go
-//! to the others, and few other places move.
+//! This is the most evenly balanced hash strategy, and a pick is one array access. When an endpoint is removed, its
+//! slots are reassigned to the others, and few other slots change.
 
 use super::{Balance, Candidates, mix, sample_by_key};
 use crate::upstream::EndpointSet;
 
 pub(super) struct Maglev;
 
-/// The endpoint that each place of the table belongs to.
+/// The Maglev lookup table: the endpoint index for each slot.
 pub(super) struct Table(Vec<u32>);
 
-/// Table sizes, by number of endpoints. They are primes, so that every step through a table visits all of it. About a
-/// hundred places per endpoint keep the shares within a percent or two (§3.4 of the paper), and a small pool keeps a
-/// small table.
+/// Table sizes, by number of endpoints. They are primes, so that every skip value visits all slots. About a hundred
+/// slots per endpoint keep the shares accurate to a percent or two (§3.4 of the paper), and a small pool gets a small
+/// table.
 const SIZES: [(usize, usize); 4] = [(20, 2_039), (160, 16_381), (655, 65_537), (usize::MAX, 655_373)];
 
-/// Number of places to look at if the endpoint of the first one was tried already.
+/// Maximum number of slots to probe for an endpoint that was not tried yet.
 const PROBES_MAX: u64 = 8;
 
 impl Balance for Maglev {
@@ -42,27 +42,27 @@ impl Balance for Maglev {
     }
 }
 
-/// An endpoint that walks through the table in an order of its own.
+/// One endpoint's permutation of the table slots, and its current position in it.
 struct Permutation {
     endpoint: u32,
     next: usize,
     skip: usize,
-    /// Number of places it may take per round, where the heaviest endpoint takes one; `credit` is left over from
-    /// earlier rounds.
+    /// Number of slots that the endpoint takes per round, where the endpoint with the highest weight takes one.
+    /// `credit` is the remainder from earlier rounds.
     share: f64,
     credit: f64,
 }
 
 impl Table {
-    /// Fills the table as in §3.4, with weights: in each round, the heaviest endpoint takes the next free place on its
-    /// walk, and every other one does once its share has added up to one.
+    /// Populates the table as in §3.4 of the paper, extended with weights: in each round, the endpoint with the highest
+    /// weight takes the next free slot of its permutation, and each other endpoint does so once its credit reaches one.
     pub(super) fn new(set: &EndpointSet) -> Self {
         // The size depends on all endpoints and not only on the available ones, so that it stays the same when one
         // fails.
         let (_, size) = SIZES
             .into_iter()
             .find(|(endpoints, _)| set.endpoints.len() <= *endpoints)
-            .expect("the last one has no bound");
+            .expect("the last table size has no endpoint limit");
         let max_weight = set.eligible().map(|(_, weight)| weight).max().unwrap_or(1);
         let mut permutations: Vec<Permutation> = set
             .eligible()
@@ -77,7 +77,7 @@ impl Table {
                 }
             })
             .collect();
-        // The first endpoint gets a place that two want, so the order must not depend on how the targets are listed.
+        // A contested slot goes to the earlier endpoint, so the order must not depend on how the targets are listed.
         permutations.sort_by_key(|permutation| set.endpoints[permutation.endpoint as usize].identity());
         if permutations.is_empty() {
             return Self(Vec::new());

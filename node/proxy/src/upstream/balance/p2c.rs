@@ -1,29 +1,29 @@
-//! Strategies that compare loads: p2c, peak EWMA and least connections. Random is here as well, but compares nothing.
+//! Load-aware strategies: power of two choices (p2c), peak EWMA and least connections. Also contains weighted random.
 
 use super::{Balance, Candidates, mix, sample};
 
-/// Takes the better of two random endpoints (Mitzenmacher 2001). This is nearly as even as comparing all, at the price
-/// of two.
+/// Power of two choices: picks the less loaded of two random endpoints (Mitzenmacher 2001). This balances nearly as
+/// well as comparing all endpoints, at the cost of comparing two.
 ///
-/// Both endpoints are drawn by weight, and the one with fewer requests in progress per weight wins. On a tie the first
-/// one wins, so an idle pool is shared exactly by weight.
+/// Both endpoints are sampled by weight, and the one with fewer in-flight requests per unit of weight wins. On a tie
+/// the first one wins, so traffic to an idle pool is distributed exactly by weight.
 pub(super) struct P2c;
 
-/// Takes the better of two random endpoints by expected wait: its response time, times the number of requests it has to
-/// answer already, per weight.
+/// Picks the better of two random endpoints by expected wait: response time multiplied by the number of in-flight
+/// requests, divided by weight.
 ///
-/// The response time is a moving average that jumps to each peak and comes down slowly (Finagle's "Peak EWMA"). A
-/// failure counts as a slow answer; otherwise an endpoint that fails at once would look fast and attract all the
-/// traffic.
+/// The response time is a moving average that jumps to each peak and decays slowly (Finagle's "Peak EWMA"). A failure
+/// counts as a slow response; otherwise an endpoint that fails immediately would look fast and attract all the traffic.
 pub(super) struct PeakEwma;
 
-/// Takes the endpoint with the fewest requests in progress per weight: of all, or of so many neighbours that it makes
-/// no difference.
+/// Picks the endpoint with the fewest in-flight requests per unit of weight. In a large pool it compares only
+/// `SAMPLE_SIZE_MAX` adjacent endpoints.
 ///
-/// On a tie, the endpoint that a draw by weight meets first wins, so an idle pool is shared exactly by weight.
+/// The scan starts at a weighted random endpoint and the first one wins a tie, so traffic to an idle pool is
+/// distributed exactly by weight.
 pub(super) struct LeastConn;
 
-/// Takes a random endpoint by weight, whatever the load.
+/// Picks a weighted random endpoint, regardless of load.
 pub(super) struct Random;
 
 /// Largest number of endpoints that [`LeastConn`] compares. Beyond a few dozen, the best of a sample is as good as the
@@ -31,8 +31,8 @@ pub(super) struct Random;
 /// O(1).
 const SAMPLE_SIZE_MAX: usize = 128;
 
-/// Assumed response time, in microseconds, of an endpoint that has never answered but has a request already. One
-/// request finds out how fast it is; the others go elsewhere until then.
+/// Assumed response time, in microseconds, of an endpoint that has a request in flight but has never responded. That
+/// one request measures its latency; other requests go elsewhere until then.
 const UNKNOWN_LATENCY_MICROS: f64 = 1e9;
 
 impl Balance for P2c {
@@ -82,7 +82,7 @@ impl Balance for Random {
     }
 }
 
-/// Returns the number of requests in progress per weight.
+/// Returns the number of in-flight requests per unit of weight.
 fn load(candidates: &Candidates<'_>, entry: usize) -> f64 {
     let pending = (candidates.pending)(candidates.set.available[entry] as usize);
     f64::from(pending) / weight(candidates, entry)
@@ -94,14 +94,14 @@ fn weight(candidates: &Candidates<'_>, entry: usize) -> f64 {
     weight
 }
 
-/// Draws two endpoints by weight and takes the one with the lower cost per weight, or the first one on a tie.
+/// Samples two endpoints by weight and picks the one with the lower cost per unit of weight, or the first on a tie.
 fn best_of_two(candidates: &Candidates<'_>, cost: impl Fn(usize) -> f64) -> Option<u32> {
     let available = &candidates.set.available;
     let first = sample(candidates, None, candidates.random)?;
     let Some(second) = sample(candidates, Some(first), mix(candidates.random)) else {
         return Some(available[first]);
     };
-    // The costs are multiplied crosswise, which saves a division.
+    // Cross-multiply to avoid a division.
     let [first_cost, second_cost] = [first, second].map(|entry| cost(available[entry] as usize));
     let is_better = second_cost * weight(candidates, first) < first_cost * weight(candidates, second);
     Some(available[if is_better { second } else { first }])

@@ -1,20 +1,20 @@
-//! Rendezvous hashing (Thaler and Ravishankar, 1996) with weights (Schindelhauer and Schomaker, 2005): every endpoint
-//! makes a bid for a key, and the highest bid wins it.
+//! Weighted rendezvous hashing (Thaler and Ravishankar, 1996; Schindelhauer and Schomaker, 2005): every endpoint gets a
+//! score for a key, and the highest score wins.
 //!
-//! This is exact where rings and tables are approximate: shares follow the weights, and a change moves only the keys it
-//! must. For pools of up to 128 endpoints, the winners are computed once for each of 65,536 classes of keys. Larger
-//! pools compute the bids at each pick, which is O(n); `maglev` and `ring_hash` are better for those.
+//! This is exact where rings and tables are approximate: shares follow the weights, and a change remaps only the keys
+//! it must. For pools of up to 128 endpoints, the winners are precomputed for each of 65,536 key buckets. Larger pools
+//! compute the scores on each pick, which is O(n); `maglev` and `ring_hash` are better for those.
 
 use super::{Balance, Candidates, mix, sample_by_key};
 use crate::upstream::EndpointSet;
 
 pub(super) struct Rendezvous;
 
-/// The endpoints that make bids, and the winner of each class of keys.
+/// Lookup data for rendezvous hashing: the eligible endpoints, and the precomputed winner of each key bucket.
 pub(super) struct Scores {
     endpoints: Vec<ScoredEndpoint>,
     is_uniform: bool,
-    /// The winner of each class; empty for pools of more than [`PRECOMPUTED_ENDPOINTS_MAX`] endpoints.
+    /// The winning endpoint of each key bucket; empty for pools of more than [`PRECOMPUTED_ENDPOINTS_MAX`] endpoints.
     winners: Vec<u32>,
 }
 
@@ -24,10 +24,9 @@ struct ScoredEndpoint {
     weight: f64,
 }
 
-/// Number of bits at the beginning of a key that make up its class.
+/// Number of high bits of a key that select its bucket.
 const BUCKET_BITS: u32 = 16;
-/// Largest pool whose winners are computed in advance. That takes the control thread some 20 ms, or 200 ms with
-/// different weights.
+/// Largest pool whose winners are precomputed. That takes the control thread about 20 ms, or 200 ms with unequal weights.
 const PRECOMPUTED_ENDPOINTS_MAX: usize = 128;
 
 impl Balance for Rendezvous {
@@ -37,7 +36,7 @@ impl Balance for Rendezvous {
         let precomputed = usize::try_from(bucket).ok().and_then(|bucket| scores.winners.get(bucket));
         match precomputed {
             Some(winner) if !candidates.tried.contains(winner) => Some(*winner),
-            // A retry goes to the second-highest bid, which is where the key would be without the first endpoint.
+            // A retry goes to the second-highest score, which is where the key would map without the first endpoint.
             Some(_) => scores.winner(bucket, candidates.tried),
             None => scores.winner(candidates.key.unwrap_or(candidates.random), candidates.tried),
         }
@@ -67,7 +66,7 @@ impl Scores {
     fn winner(&self, key: u64, tried: &[u32]) -> Option<u32> {
         let key = mix(key);
         let untried = self.endpoints.iter().filter(|candidate| !tried.contains(&candidate.endpoint));
-        // Both ways find the same winner: with equal weights, the higher draw makes the higher bid.
+        // Both branches find the same winner: with equal weights, a higher hash gives a higher score.
         let best = match self.is_uniform {
             true => untried.max_by_key(|candidate| candidate.hash(key)),
             false => untried.max_by(|one, other| one.score(key).total_cmp(&other.score(key))),
@@ -81,7 +80,7 @@ impl ScoredEndpoint {
         mix(self.identity ^ key) >> 11
     }
 
-    /// Returns `-w / ln(u)`, with a `u` in (0, 1) that is evenly distributed over endpoints and keys.
+    /// Returns the weighted score `-w / ln(u)`, where `u` is uniformly distributed in (0, 1) over endpoints and keys.
     fn score(&self, key: u64) -> f64 {
         #[expect(clippy::cast_precision_loss, reason = "53 bits fit exactly")]
         let unit = (self.hash(key) as f64 + 0.5) / (1_u64 << 53) as f64;

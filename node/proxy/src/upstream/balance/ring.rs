@@ -1,18 +1,19 @@
-//! Consistent hashing on a ring (Karger et al., 1997): every endpoint has a number of points on a circle that matches
-//! its weight, and a key belongs to the next point.
+//! Consistent hashing on a ring (Karger et al., 1997): every endpoint has a number of points on the ring proportional
+//! to its weight, and a key maps to the next point.
 //!
-//! When an endpoint goes, only its own keys move, each to a neighbour. The shares are less even than with maglev.
+//! When an endpoint is removed, only its own keys are remapped, each to a neighbour. The shares are less even than with
+//! Maglev.
 
 use super::{Balance, Candidates, mix, sample_by_key};
 use crate::upstream::EndpointSet;
 
 pub(super) struct RingHash;
 
-/// The points in ascending order, each with the endpoint that it belongs to.
+/// The hash ring: its points in ascending order, each with the index of its endpoint.
 pub(super) struct Ring(Vec<(u64, u32)>);
 
-/// Number of points of an endpoint with the default weight of 100. The shares of n endpoints vary by about 1/sqrt(160)
-/// = 8 %.
+/// Number of ring points of an endpoint with the default weight of 100. The shares of the endpoints vary by about
+/// 1/sqrt(160) = 8 %.
 const POINTS_PER_ENDPOINT: u64 = 160;
 const DEFAULT_WEIGHT: u64 = 100;
 /// Largest number of points of a whole ring, at 16 bytes each. Larger pools get fewer points per endpoint.
@@ -23,7 +24,7 @@ impl Balance for RingHash {
         let Some(Ring(points)) = candidates.set.layout() else { return sample_by_key(candidates) };
         let key = candidates.key.unwrap_or(candidates.random);
         let start = points.partition_point(|&(point, _)| point < key);
-        // The first point decides, unless this is a retry: then the next endpoint on the ring does.
+        // Use the first point; on a retry, continue along the ring to the next untried endpoint.
         let mut clockwise = points[start..].iter().chain(&points[..start]);
         clockwise.find(|(_, endpoint)| !candidates.tried.contains(endpoint)).map(|&(_, endpoint)| endpoint)
     }

@@ -1,4 +1,4 @@
-//! Round robin: the endpoints take turns, each as often as its weight says, with its turns spread out.
+//! Weighted round robin: each endpoint is picked in proportion to its weight, with its picks evenly interleaved.
 
 use std::{
     cell::{Cell, RefCell},
@@ -9,29 +9,30 @@ use std::{
 use super::{Balance, Candidates, mix, sample};
 use crate::upstream::EndpointSet;
 
-/// With equal weights, the endpoints take strict turns. Otherwise, the next turn of an endpoint with weight n is due
-/// one n-th of a round after its last one, and the endpoint that is due first is next. So in any series of turns as
-/// long as the sum of the weights, each endpoint has had exactly as many as its weight (stride scheduling, Waldspurger
-/// 1995; the result is that of nginx's smooth weighted round robin, without looking at every endpoint each time).
+/// Weighted round robin. With equal weights, the endpoints are picked in strict rotation. Otherwise, an endpoint with
+/// weight n is due again 1/n of a round after its last pick, and the endpoint that is due first is picked. So in any
+/// sequence of picks as long as the sum of the weights, each endpoint is picked exactly as often as its weight (stride
+/// scheduling, Waldspurger 1995; the result is that of nginx's smooth weighted round robin, without scanning every
+/// endpoint each time).
 ///
-/// It starts at a random turn, so that the workers of all nodes do not send their requests to the same endpoint in
-/// step.
+/// It starts at a random position, so that the workers of all nodes do not send their requests to the same endpoint in
+/// lockstep.
 #[derive(Default)]
 pub(super) struct RoundRobin {
-    /// Number of the next turn; `None` before the first one.
+    /// Sequence number of the next pick when weights are equal; `None` before the first pick.
     counter: Cell<Option<u64>>,
     schedule: RefCell<Schedule>,
 }
 
-/// The order of the next turns, for one set of endpoints.
+/// The stride schedule for one set of endpoints with unequal weights.
 #[derive(Default)]
 struct Schedule {
     version: u64,
-    /// Positions in `available`, ordered by the time at which their next turn is due. A round takes [`ROUND`].
+    /// Positions in `available`, ordered by the virtual time at which they are due next. A round takes [`ROUND`].
     due: BinaryHeap<Reverse<(u128, usize)>>,
 }
 
-/// Length of one round in units of time: fine enough that one turn of the smallest share is a whole number of them.
+/// Length of one round in units of virtual time: large enough that rounding a stride to whole units does not matter.
 const ROUND: u128 = 1 << 64;
 
 impl Balance for RoundRobin {
@@ -40,8 +41,8 @@ impl Balance for RoundRobin {
         if available.is_empty() {
             return None;
         }
-        // One turn is enough unless this is a retry. A heavy endpoint that was tried already has many turns, so a
-        // limited number of them may not reach another one; the draw then finds an endpoint that is left.
+        // One step is enough unless this is a retry. An already tried endpoint with a high weight comes up often, so a
+        // limited number of steps may not reach another one; random sampling then finds an untried endpoint.
         for _ in 0..=2 * candidates.tried.len() {
             let endpoint = available[self.next_entry(candidates)];
             if !candidates.tried.contains(&endpoint) {
@@ -53,12 +54,12 @@ impl Balance for RoundRobin {
 }
 
 impl RoundRobin {
-    /// Takes the next turn, and returns its position in `available`.
+    /// Advances the rotation and returns the next position in `available`.
     fn next_entry(&self, Candidates { set, random, .. }: &Candidates<'_>) -> usize {
         if set.weighted_index.is_uniform() {
             let counter = self.counter.get().unwrap_or(*random);
             self.counter.set(Some(counter.wrapping_add(1)));
-            return usize::try_from(counter % set.available.len() as u64).expect("less than a length");
+            return usize::try_from(counter % set.available.len() as u64).expect("an index fits in usize");
         }
         let mut schedule = self.schedule.borrow_mut();
         if schedule.version != set.version() {
@@ -69,7 +70,7 @@ impl RoundRobin {
 }
 
 impl Schedule {
-    /// Starts the schedule: the first turn of each endpoint is due at a random time within its first stride.
+    /// Restarts the schedule: each endpoint is first due at a random time within its first stride.
     fn reset(&mut self, set: &EndpointSet, random: u64) {
         self.version = set.version();
         self.due.clear();
@@ -81,14 +82,14 @@ impl Schedule {
     }
 
     fn advance(&mut self, set: &EndpointSet) -> usize {
-        let mut first = self.due.peek_mut().expect("nobody asks for a turn of an empty set");
+        let mut first = self.due.peek_mut().expect("the schedule is only used for a non-empty set");
         let Reverse((at, entry)) = *first;
         *first = Reverse((at + stride(set, entry), entry));
         entry
     }
 }
 
-/// Returns the time from one turn of an entry to its next. Even after 2^64 rounds the times do not overflow.
+/// Returns the virtual time between two picks of an entry. The times do not overflow even after 2^64 rounds.
 fn stride(set: &EndpointSet, entry: usize) -> u128 {
     ROUND / u128::from(set.weighted_index.span(entry).1)
 }

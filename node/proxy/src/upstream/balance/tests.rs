@@ -11,7 +11,7 @@ use crate::upstream::Endpoint;
 
 mod hashing;
 
-/// Returns idle endpoints that have never answered, and a request without a key.
+/// Returns candidates that are idle and have no latency samples, for a request without a hash key.
 fn candidates(set: &EndpointSet, random: u64) -> Candidates<'_> {
     Candidates { set, pending: &|_| 0, latency: &|_| None, key: None, tried: &[], random }
 }
@@ -77,7 +77,7 @@ fn a_pick_is_available_untried_and_of_nonzero_weight_or_none() {
                     let candidates = Candidates { pending: &pending, tried, ..candidates(&set, random()) };
                     match strategy.pick(&candidates) {
                         Some(pick) => assert!(may_pick >> pick & 1 == 1, "{name}: {pick} of {may_pick:05b}"),
-                        None => assert_eq!(may_pick, 0, "{name} found nobody"),
+                        None => assert_eq!(may_pick, 0, "{name} picked no endpoint"),
                     }
                 }
             }
@@ -115,7 +115,7 @@ fn an_idle_pool_is_balanced_by_weight() {
                 let weight = if is_available { weights[i] } else { 0 };
                 let expected = f64::from(weight) / f64::from(total);
                 let got = share as f64 / picks as f64;
-                // Five standard deviations of a fair draw; round robin is far inside.
+                // Allow five standard deviations of a random sample; round robin is well within that.
                 let allowed = 5.0 * (expected * (1.0 - expected) / picks as f64).sqrt() + 1e-9;
                 assert!(
                     (got - expected).abs() <= allowed,
@@ -138,12 +138,12 @@ fn retries_are_balanced_by_weight_among_untried_endpoints() {
 
 #[test]
 fn p2c_picks_the_less_loaded_of_two() {
-    // With two endpoints both are always compared, so the order of the draw cannot matter.
+    // With two endpoints both are always compared, so the sampling order cannot matter.
     for (weights, pending, expected) in [
         ([1, 1], [1, 0], 1),
         ([1, 1], [5, 6], 0),
         ([1, 1], [1000, 0], 1),
-        // The load counts per weight: 3 in progress with weight 4 are less than 1 with weight 1.
+        // Load is relative to weight: 3 in flight with weight 4 is less than 1 with weight 1.
         ([4, 1], [3, 1], 0),
         ([4, 1], [5, 1], 1),
         ([100, 300], [1, 2], 1),
@@ -268,8 +268,8 @@ fn weighted_round_robin_matches_the_weights_in_any_window_of_one_round() {
             counts[picks.pop_front().unwrap()] -= 1;
             for (endpoint, (&count, &weight)) in (0..).zip(counts.iter().zip(weights)) {
                 let expected = if set.available.contains(&endpoint) { weight } else { 0 };
-                // If a turn is due at the very end of the series, it may fall on either side.
-                assert!(count.abs_diff(expected) <= 1, "{weights:?}: {endpoint} had {count} turns");
+                // A pick that is due at the very edge of the window may fall on either side.
+                assert!(count.abs_diff(expected) <= 1, "{weights:?}: {endpoint} was picked {count} times");
             }
         }
     }
@@ -333,8 +333,8 @@ fn p2c_is_never_worse_than_random_and_least_conn_never_worse_than_p2c() {
     }
 }
 
-/// Simulates one request per millisecond to endpoints that answer in `millis` milliseconds each, or fail at once (0),
-/// and are answered while others wait. Returns how many requests each endpoint got in the second half.
+/// Simulates one request per millisecond to endpoints that take `millis` milliseconds per request (0 = fail
+/// immediately) and queue the rest. Returns how many requests each endpoint received in the second half.
 fn simulate(strategy: &dyn Balance, millis: &[u64], seed: u64) -> Vec<u32> {
     use crate::upstream::ewma::Latency;
     let set = set(&vec![100; millis.len()], &[]);
@@ -354,7 +354,7 @@ fn simulate(strategy: &dyn Balance, millis: &[u64], seed: u64) -> Vec<u32> {
         let expected = |i: usize| latency[i].expected_micros(now);
         let candidates = Candidates { pending: &in_flight, latency: &expected, ..candidates(&set, random()) };
         let pick = strategy.pick(&candidates).unwrap() as usize;
-        // An endpoint answers one request after the other, so many requests wait longer.
+        // An endpoint serves requests sequentially, so a longer queue means a longer wait.
         let begins = pending[pick].last().copied().unwrap_or(now).max(now);
         pending[pick].push(begins + millis[pick]);
         shares[pick] += u32::from(now >= END / 2);
@@ -367,7 +367,7 @@ fn peak_ewma_prefers_fast_endpoints_and_avoids_those_that_fail_fast() {
     for seed in 0..3 {
         let shares = simulate(&PeakEwma, &[3, 3, 30], seed);
         assert!(shares[2] * 8 < shares[0], "seed {seed}: the slow one of {shares:?}");
-        // The third endpoint fails at once: by its times alone it would be the fastest by far.
+        // The third endpoint fails immediately: by response time alone it would be the fastest by far.
         let shares = simulate(&PeakEwma, &[3, 3, 0], seed);
         assert!(shares[2] * 20 < shares[0], "seed {seed}: the failing one of {shares:?}");
         // p2c ignores the outcome of requests, so the failing endpoint attracts them.

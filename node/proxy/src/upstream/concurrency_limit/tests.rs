@@ -15,7 +15,7 @@ impl Wake for WakeCounter {
     }
 }
 
-/// A request that waits for a place.
+/// A request that is waiting for a permit.
 struct QueuedRequest<'a> {
     future: Pin<Box<dyn Future<Output = Result<Permit, ()>> + 'a>>,
     wake_counter: Arc<WakeCounter>,
@@ -25,7 +25,7 @@ impl<'a> QueuedRequest<'a> {
     fn new(semaphore: &'a Arc<Semaphore>, max: usize) -> QueuedRequest<'a> {
         let future = Box::pin(wait(&semaphore.queue, move || semaphore.try_acquire(max), |_| Poll::Pending));
         let mut waiter = QueuedRequest { future, wake_counter: Arc::default() };
-        assert!(waiter.poll().is_none(), "there is no room");
+        assert!(waiter.poll().is_none(), "no permit is available");
         waiter
     }
 
@@ -54,7 +54,7 @@ fn waiters_are_served_in_fifo_order() {
     ];
     drop(permit);
     assert_eq!([0, 1, 2].map(|at| waiters[at].was_woken()), [true, false, false]);
-    assert!(waiters[1].poll().is_none(), "it is not its turn");
+    assert!(waiters[1].poll().is_none(), "it is not first in the queue");
     let permit = waiters[0].poll().unwrap();
     assert_eq!(semaphore.in_use(), 1);
     drop(permit);
@@ -66,10 +66,10 @@ fn dropping_the_first_waiter_wakes_the_next() {
     let permits = [semaphore.try_acquire(2).unwrap(), semaphore.try_acquire(2).unwrap()];
     let [first, second, mut third] = [2, 2, 2].map(|max| QueuedRequest::new(&semaphore, max));
     drop(permits);
-    // The first one was woken and never took its turn: its client has gone.
+    // The first waiter is woken but never polled again, as when its client disconnects.
     assert!(first.was_woken());
     drop(second);
-    assert!(!third.was_woken(), "there is still somebody before it");
+    assert!(!third.was_woken(), "another waiter is still ahead");
     drop(first);
     assert!(third.was_woken());
     assert!(third.poll().is_some());

@@ -1,5 +1,5 @@
-//! The connections to one endpoint that carry many requests at once, and those that are being opened. A request joins
-//! one of them instead of opening another.
+//! The HTTP/2 connections to one endpoint, established and pending. A request opens a stream on one of them instead of
+//! opening another connection.
 
 use std::{
     cell::{Cell, RefCell},
@@ -14,19 +14,19 @@ use tokio::time::timeout;
 use super::LocalEndpoint;
 use crate::http::h2::client::{ClientConn, ClientStreamIo};
 
-/// How long to wait for a connection that another request opens. After that, the waiting request opens one itself.
+/// How long to wait for a connect that another request started. After that, the waiting request connects itself.
 const PENDING_CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// The shared connections to one endpoint.
+/// The pool of HTTP/2 connections to one endpoint.
 #[derive(Default)]
 pub(crate) struct MultiplexedPool {
     conns: RefCell<Vec<ClientConn>>,
     pending_connects: Cell<u32>,
-    /// Requests that wait for one of the connections that are being opened.
+    /// Requests that are waiting for a pending connect.
     waiters: RefCell<Vec<Waker>>,
 }
 
-/// A connection that is being opened. Dropping this wakes the requests that wait for it.
+/// Guard for an HTTP/2 connect in progress. Dropping it wakes the requests that are waiting for the connection.
 pub(crate) struct PendingConnect(Rc<LocalEndpoint>);
 
 impl PendingConnect {
@@ -50,7 +50,7 @@ impl MultiplexedPool {
         self.conns.borrow_mut().push(conn);
     }
 
-    /// Begins a request on the oldest connection with room, so that connections that only a peak has needed fall idle.
+    /// Opens a stream on the oldest connection with free capacity, so that connections opened for a peak become idle.
     pub(super) fn checkout(&self) -> Option<ClientStreamIo> {
         let mut conns = self.conns.borrow_mut();
         conns.retain(ClientConn::is_open);
@@ -61,8 +61,8 @@ impl MultiplexedPool {
         self.pending_connects.get() > 0
     }
 
-    /// Begins a request on a connection that is being opened. `None`: it took too long, or has no room for all that
-    /// wait.
+    /// Waits for a pending connect and opens a stream on the connection. Returns `None` if the connect failed or took
+    /// too long, or if the connection has no capacity left.
     pub(crate) async fn wait_for_connect(&self) -> Option<ClientStreamIo> {
         let stream = poll_fn(|cx| match self.checkout() {
             None if self.is_connecting() => {
@@ -78,7 +78,7 @@ impl MultiplexedPool {
         self.conns.borrow().is_empty()
     }
 
-    /// Closes connections that have been idle for `timeout` milliseconds (0 = no limit), except for `stay` of them.
+    /// Closes connections that have been idle for `timeout` milliseconds (0 = no limit), but keeps at least `min_kept`.
     pub(super) fn sweep(&self, now: u64, timeout: u64, min_kept: usize) {
         let mut kept = 0;
         self.conns.borrow_mut().retain_mut(|conn| {

@@ -1,7 +1,8 @@
-//! Asks name servers: a question goes over UDP, or over TCP if the answer is too long, and to the next server if one
-//! has nothing to say, as in resolv.conf(5).
+//! DNS client: a query is sent over UDP, retried over TCP if the response is truncated, and sent to the next server if
+//! one fails, as in resolv.conf(5).
 //!
-//! [`classify_response`] and [`merge_responses`], which are pure, decide what an answer means. The wire format is that of the hickory crate.
+//! [`classify_response`] and [`merge_responses`], which are pure, interpret the responses. The hickory crate implements
+//! the wire format.
 
 use std::{
     io,
@@ -23,47 +24,47 @@ use tokio::{
 
 use super::resolv_conf::ResolvConf;
 
-/// How long to wait for the other address family once one has been answered. RFC 8305 §3 suggests 50 ms, for a person
-/// who waits. So a server that never answers for one of the two delays nobody much, and one that is only slow is asked
+/// How long to wait for the other address family once one has been answered. RFC 8305 §3 suggests 50 ms for interactive
+/// use. A server that never responds for one family thus causes little delay, and one that is merely slow is queried
 /// again soon.
 const RESOLUTION_DELAY: Duration = Duration::from_millis(250);
-/// How long to wait for the other address family after "no such name", which some servers say for one family without
-/// meaning it (RFC 4074 §4.2).
+/// How long to wait for the other address family after NXDOMAIN, which some servers wrongly return for one family only
+/// (RFC 4074 §4.2).
 const NXDOMAIN_DELAY: Duration = Duration::from_secs(1);
-/// Largest number of aliases to follow when a server names only the alias and not its records.
+/// Maximum number of CNAMEs to follow when a server returns a CNAME without the records of its target.
 const CNAME_CHAIN_MAX: usize = 8;
-/// Size of a datagram that passes everywhere, in bytes (RFC 9715 §3.2).
+/// EDNS UDP payload size that avoids fragmentation, in bytes (RFC 9715 §3.2).
 const EDNS_PAYLOAD_BYTES: u16 = 1232;
-/// Permits for the questions of the process at the same time, each of which has a socket. Further ones wait here,
-/// before their timeout starts to count.
+/// Limits the concurrent DNS queries of the process, each of which uses a socket. Further queries wait here, before
+/// their timeout starts.
 static QUERY_PERMITS: Semaphore = Semaphore::const_new(1_024);
 
-/// The answer of a server to one question.
+/// The result of one query to one DNS server.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum DnsResponse {
-    /// Records of the requested kind, with the shortest time to live of all that led to them, in seconds.
+    /// Records of the requested type, with the lowest TTL among them and their CNAME chain, in seconds.
     Records(Vec<RData>, u32),
-    /// An alias for another name whose records are missing, with its time to live in seconds.
+    /// A CNAME whose target's records are not in the response, with its TTL in seconds.
     Cname(Name, u32),
-    /// The name exists, but has no records of this kind.
+    /// The name exists, but has no records of the requested type (NODATA).
     NoRecords,
     NxDomain,
-    /// The server cannot or will not answer.
+    /// The server failed or refused to resolve the name.
     Failed(String),
-    /// The server was not reached.
+    /// The exchange with the server failed with an I/O error.
     Unreachable(String),
 }
 
-/// The combined answer to the questions about one name.
+/// The merged answers to the queries for one name.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Records {
     pub(super) all: Vec<RData>,
     pub(super) ttl: u32,
-    /// Kinds that were asked for and were not answered (yet).
+    /// Record types whose query failed or was not answered in time.
     pub(super) missing: Vec<RecordType>,
 }
 
-/// The reason why a name has no addresses. Later variants may go away sooner.
+/// The reason why a name could not be resolved. Later variants are more likely to be transient.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub(super) enum LookupError {
     #[error("no such name")]
@@ -72,13 +73,13 @@ pub(super) enum LookupError {
     NoRecords,
     #[error("{0}")]
     Failed(String),
-    /// No name server has answered.
+    /// No DNS server responded.
     #[error("{0}")]
     NoResponse(String),
 }
 
-/// Asks one server after the other until one can answer. `order` is the order of the servers; a silent one moves to its
-/// end, so that a search through several domains waits for it only once.
+/// Queries the servers in `order` until one gives a definitive answer. An unresponsive server is moved to the end of
+/// `order`, so that a lookup across several search domains waits for it only once.
 pub(super) async fn query_servers(
     servers: &ResolvConf,
     order: &mut Vec<SocketAddr>,
@@ -86,14 +87,14 @@ pub(super) async fn query_servers(
     record_types: &[RecordType],
 ) -> Result<Records, LookupError> {
     let mut server_error = None;
-    let mut no_response = LookupError::NoResponse("no name server".to_owned());
+    let mut no_response = LookupError::NoResponse("no DNS server".to_owned());
     let mut round = order.clone();
     for _ in 0..servers.attempts {
         for server in std::mem::take(&mut round) {
-            let with_server = |reason: String| format!("name server {}: {reason}", server.ip());
+            let with_server = |reason: String| format!("DNS server {}: {reason}", server.ip());
             match merge_responses(record_types.len(), query_server(servers, server, name, record_types).await)
             {
-                // The server would give the same answer again.
+                // Do not retry this server: it would return the same error.
                 Err(LookupError::Failed(reason)) => {
                     server_error = Some(LookupError::Failed(with_server(reason)))
                 }
@@ -110,7 +111,7 @@ pub(super) async fn query_servers(
     Err(server_error.unwrap_or(no_response))
 }
 
-/// Asks one server all questions at once, each from a port of its own. Returns the answers that arrive in time.
+/// Queries one server for all record types concurrently, each from its own port. Returns the responses that arrive in time.
 async fn query_server(
     servers: &ResolvConf,
     server: SocketAddr,
@@ -118,7 +119,7 @@ async fn query_server(
     record_types: &[RecordType],
 ) -> Vec<(RecordType, Option<DnsResponse>)> {
     let sockets = u32::try_from(record_types.len()).unwrap_or(u32::MAX);
-    let _permit = QUERY_PERMITS.acquire_many(sockets).await.expect("nobody closes it");
+    let _permit = QUERY_PERMITS.acquire_many(sockets).await.expect("the semaphore is never closed");
     let mut responses: Vec<(RecordType, Option<DnsResponse>)> =
         record_types.iter().map(|record_type| (*record_type, None)).collect();
     let send_query =
@@ -126,7 +127,7 @@ async fn query_server(
     let mut pending: FuturesUnordered<_> = (0..record_types.len()).map(send_query).collect();
     let mut until = Instant::now() + servers.timeout;
     loop {
-        // Both arms are cancel-safe: a set that keeps what is unfinished, and a timer.
+        // Both arms are cancel-safe: a set that keeps its pending futures, and a timer.
         let response = tokio::select! {
             response = pending.next() => response,
             () = sleep_until(until) => None,
@@ -145,15 +146,15 @@ async fn query_server(
     }
 }
 
-/// Combines the answers of one server to all questions. They count as soon as the server knows anything about the name,
-/// so the addresses of the two families never come from different servers, which may have different data.
+/// Merges one server's responses for all record types. The result is final as soon as the server has any data about the
+/// name, so the addresses of the two families never come from different servers, which may have different data.
 fn merge_responses(
     query_count: usize,
     responses: Vec<(RecordType, Option<DnsResponse>)>,
 ) -> Result<Records, LookupError> {
     let (mut all, mut ttl, mut missing) = (Vec::new(), u32::MAX, Vec::new());
     let (mut is_nxdomain, mut empty_count, mut failure, mut no_response) =
-        (false, 0, None, "no answer".to_owned());
+        (false, 0, None, "no response".to_owned());
     for (record_type, response) in responses {
         match response {
             Some(DnsResponse::Records(records, records_ttl)) => {
@@ -182,7 +183,7 @@ fn merge_responses(
     }
 }
 
-/// Asks one question, and follows aliases whose records the server leaves out.
+/// Sends one query, and follows CNAMEs whose target records the server omits.
 async fn query_following_cnames(
     servers: &ResolvConf,
     server: SocketAddr,
@@ -204,15 +205,15 @@ async fn query_following_cnames(
             | DnsResponse::Unreachable(_) => return response,
         }
     }
-    DnsResponse::Failed("aliases without end".to_owned())
+    DnsResponse::Failed("CNAME chain is too long".to_owned())
 }
 
-/// Reads the records of this kind from a message.
+/// Classifies a response and extracts the records of the requested type.
 fn classify_response(message: &Message, record_type: RecordType) -> DnsResponse {
     match message.response_code {
         ResponseCode::NoError => {}
         ResponseCode::NXDomain => return DnsResponse::NxDomain,
-        code => return DnsResponse::Failed(format!("it says {code}")),
+        code => return DnsResponse::Failed(format!("error response: {code}")),
     }
     let (mut records, mut ttl, mut alias) = (Vec::new(), u32::MAX, None);
     for record in &message.answers {
@@ -223,24 +224,24 @@ fn classify_response(message: &Message, record_type: RecordType) -> DnsResponse 
         } else if !records.contains(&record.data) {
             records.push(record.data.clone());
         }
-        // The time to live of each record on the way counts (RFC 1034 §3.6).
+        // The TTL of every record in the CNAME chain applies (RFC 1034 §3.6).
         ttl = ttl.min(record.ttl);
     }
-    // With a SOA record, the server says that there is nothing more (RFC 2308 §2.2).
+    // An SOA record in the authority section marks a final negative answer (RFC 2308 §2.2).
     let is_final = message.authorities.iter().any(|record| record.record_type() == RecordType::SOA);
     match alias {
         _ if !records.is_empty() => DnsResponse::Records(records, ttl),
         Some(_) if is_final => DnsResponse::NoRecords,
         Some(name) => DnsResponse::Cname(name, ttl),
-        // The server does not know the answer and does not ask other servers.
+        // The server is not authoritative for the name and does not offer recursion.
         None if !is_final && !message.authoritative && !message.recursion_available => {
-            DnsResponse::Failed("it looks up nothing for others".to_owned())
+            DnsResponse::Failed("recursion not available".to_owned())
         }
         None => DnsResponse::NoRecords,
     }
 }
 
-/// Sends one question and returns its answer.
+/// Sends one query and returns its response.
 async fn exchange(
     servers: &ResolvConf,
     server: SocketAddr,
@@ -258,7 +259,7 @@ async fn exchange(
     if !servers.use_tcp {
         let response = exchange_udp(server, &message).await?;
         if response.response_code == ResponseCode::FormErr && message.edns.take().is_some() {
-            // An old server takes the EDNS record for a format error (RFC 6891 §7).
+            // A server without EDNS support responds with FORMERR (RFC 6891 §7).
             return exchange_udp(server, &message).await;
         }
         if !response.truncation {
@@ -280,7 +281,7 @@ async fn exchange_udp(server: SocketAddr, query: &Message) -> io::Result<Message
     let mut packet = vec![0; 4 * usize::from(EDNS_PAYLOAD_BYTES)];
     loop {
         let length = socket.recv(&mut packet).await?;
-        // A packet that does not match the question may be an attacker's guess.
+        // A packet that does not match the query may be spoofed.
         if let Ok(response) = Message::from_vec(&packet[..length])
             && is_response_to(query, &response)
         {
@@ -293,7 +294,7 @@ async fn exchange_tcp(server: SocketAddr, query: &Message) -> io::Result<Message
     let mut stream = TcpStream::connect(server).await?;
     let query_bytes = query.to_vec().map_err(io::Error::other)?;
     let length = u16::try_from(query_bytes.len()).map_err(io::Error::other)?;
-    // Length and question are sent in one piece (RFC 7766 §8).
+    // The length prefix and the query are sent in one write (RFC 7766 §8).
     stream.write_all(&[&length.to_be_bytes(), &query_bytes[..]].concat()).await?;
     let mut bytes = vec![0; stream.read_u16().await?.into()];
     stream.read_exact(&mut bytes).await?;
@@ -301,12 +302,12 @@ async fn exchange_tcp(server: SocketAddr, query: &Message) -> io::Result<Message
     if is_response_to(query, &response) {
         Ok(response)
     } else {
-        Err(io::Error::other("it answers something else"))
+        Err(io::Error::other("response does not match the query"))
     }
 }
 
 fn is_response_to(query: &Message, response: &Message) -> bool {
-    // Some servers leave the question out when they refuse it.
+    // Some servers omit the question section in error responses.
     let is_bare_error = response.queries.is_empty() && response.response_code != ResponseCode::NoError;
     response.id == query.id && (is_bare_error || response.queries == query.queries)
 }

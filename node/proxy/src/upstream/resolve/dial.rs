@@ -1,5 +1,5 @@
-//! Connections by name for the control side, which fetches things like keys. The name is resolved like that of a
-//! target, and the first address that accepts is used.
+//! Connects by host name for the control plane, for example to fetch a JWKS. The name is resolved like that of a
+//! target, and the first address that accepts the connection is used.
 
 use std::{
     io,
@@ -19,15 +19,15 @@ use crate::{config::ResolveConfig, group::Membership, upstream::Resolution};
 /// How long to wait for one address before the next one is tried as well (RFC 8305 §5, Connection Attempt Delay).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
-/// Connects to a host, given as a name or an address. Names are resolved like those of targets, with `/etc/hosts` and
-/// `/etc/resolv.conf`, and an address family that does not answer delays the other one only for a moment. Must be
-/// called inside a tokio runtime. The caller must limit the time.
+/// Connects to a host, given as a name or an IP address. Names are resolved like those of targets, with `/etc/hosts`
+/// and `/etc/resolv.conf`, and an unresponsive address family delays the other only briefly. Must be called inside a
+/// tokio runtime. The caller must apply a timeout.
 pub async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
     connect_from(None, host, port).await
 }
 
-/// Like [`connect`], with this address of the machine as the source where it can be: a machine that has several may
-/// be known to the other side by one of them.
+/// Like [`connect`], but binds to the local address `source` if it is compatible with the destination. The peer may
+/// identify a multi-homed machine by one of its addresses.
 pub async fn connect_from(source: Option<IpAddr>, host: &str, port: u16) -> io::Result<TcpStream> {
     connect_any(source, resolve_host(host).await?, port).await
 }
@@ -81,7 +81,7 @@ async fn resolve_host(host: &str) -> io::Result<Vec<IpAddr>> {
     let resolver = Resolver::shared();
     let mut name = resolver.watch(Query::new(host, QueryKind::Host, &ResolveConfig::default()));
     let state = name.wait_for(|state| state.resolution != Resolution::Pending).await;
-    let state = state.expect("the resolver, which is held here, feeds the name while it is listened to");
+    let state = state.expect("the resolver is held here and keeps the sender while there are receivers");
     match &state.resolution {
         Resolution::Failed(reason) => {
             Err(io::Error::new(io::ErrorKind::NotFound, format!("{host}: {reason}")))
@@ -92,7 +92,7 @@ async fn resolve_host(host: &str) -> io::Result<Vec<IpAddr>> {
     }
 }
 
-/// Orders addresses by turns of the two families, beginning with IPv6 (RFC 8305 §4).
+/// Interleaves the addresses of the two families, starting with IPv6 (RFC 8305 §4).
 fn interleave_families(addresses: Vec<IpAddr>) -> Vec<IpAddr> {
     let of_family = |is_v6: bool| addresses.iter().copied().filter(move |ip| ip.is_ipv6() == is_v6);
     let mut interleaved: Vec<(usize, bool, IpAddr)> = Vec::with_capacity(addresses.len());

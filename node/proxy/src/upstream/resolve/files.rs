@@ -1,5 +1,5 @@
-//! Reads `/etc/hosts` and `/etc/resolv.conf` when the first name is resolved, and again whenever they change: a node
-//! may start before its network has written them, and runs for longer than a DHCP lease.
+//! Reads `/etc/hosts` and `/etc/resolv.conf` when the first name is resolved, and reloads them whenever they change: a
+//! node may start before the network setup has written them, and runs for longer than a DHCP lease.
 
 use std::{env, path::PathBuf, sync::Arc, time::Duration};
 
@@ -14,13 +14,12 @@ const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// How often the files are checked for changes, which takes two system calls.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns the current state of both files. Symbolic links are followed, so a link that leads elsewhere counts as a
-/// change.
+/// Returns the current stamps of both files. Symbolic links are followed, so retargeting a link counts as a change.
 fn file_stamps() -> [FileStamp; 2] {
     [HOSTS, RESOLV_CONF].map(|path| FileStamp::from_path(PathBuf::from(path)))
 }
 
-/// Reads both files, or only the hosts if the name servers are given. A missing file counts as empty.
+/// Reads both files, or only `/etc/hosts` if the DNS servers are given. A missing file counts as empty.
 fn read(servers: Option<&ResolvConf>) -> SystemConfig {
     let text = |path: &str| String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned();
     let servers = servers.cloned().unwrap_or_else(|| {
@@ -38,7 +37,7 @@ fn read(servers: Option<&ResolvConf>) -> SystemConfig {
 pub(super) fn watch_config(
     servers: Option<ResolvConf>,
 ) -> (watch::Sender<Arc<SystemConfig>>, impl Future<Output = ()>) {
-    // This is noted before the files are read, so that a change in between is found by the next check.
+    // Take the stamps before reading the files, so that the next poll detects a change in between.
     let mut last_stamps = file_stamps();
     let system = watch::Sender::new(Arc::new(read(servers.as_ref())));
     let publish = system.clone();
@@ -57,7 +56,7 @@ pub(super) fn watch_config(
                 has_changed
             });
             if has_changed {
-                info!(name_servers = ?now.servers.addresses, "{HOSTS} or {RESOLV_CONF} has changed: names are looked up again");
+                info!(name_servers = ?now.servers.addresses, "{HOSTS} or {RESOLV_CONF} changed: resolving all names again");
             }
         }
     };

@@ -1,4 +1,4 @@
-//! Does one lookup: in the hosts file first, then at the name servers, for each name that a short one may stand for.
+//! Performs one lookup: first in the hosts file, then at the DNS servers, for each candidate from the search list.
 
 use std::{
     collections::HashMap,
@@ -18,7 +18,7 @@ use super::{
 };
 use crate::config::Family;
 
-/// Largest number of hosts that are used for one service.
+/// Maximum number of hosts that are used from one SRV answer.
 const SRV_HOSTS_MAX: usize = 1_000;
 /// Time to live of an entry in the hosts file, in seconds: it is valid until the file changes.
 const HOSTS_FILE_TTL: u32 = u32::MAX;
@@ -32,7 +32,7 @@ pub(super) struct DnsAnswer {
     pub(super) is_partial: bool,
 }
 
-/// The last answer for each address family of a host, and when it came.
+/// The last answer for each address family of a host, and when it was received.
 #[derive(Debug, Default)]
 pub(super) struct FamilyCache(HashMap<(String, RecordType), (Vec<IpAddr>, Instant)>);
 
@@ -44,8 +44,8 @@ struct HostAnswer {
 }
 
 impl FamilyCache {
-    /// Fills in the last answer for a family that has none now, unless that is too old, and remembers the new answers
-    /// for the next time.
+    /// Fills in a missing address family from the cache, unless the entry is older than `stale`, and caches the new
+    /// answers.
     fn fill_missing(&mut self, name: &str, host: &mut HostAnswer, now: Instant, stale: Duration) {
         for kind in [RecordType::A, RecordType::AAAA] {
             let key = (name.to_owned(), kind);
@@ -62,7 +62,7 @@ impl FamilyCache {
     }
 }
 
-/// Returns the name servers in the order in which to ask them.
+/// Returns the DNS servers in the order in which to query them.
 fn server_order(system: &SystemConfig) -> Vec<SocketAddr> {
     static ROTATION: AtomicUsize = AtomicUsize::new(0);
     let mut order = system.servers.addresses.clone();
@@ -90,12 +90,12 @@ pub(super) async fn look_up(
             })
         }
         QueryKind::Srv => look_up_srv(system, query, family_cache).await,
-        QueryKind::Source => Err(LookupError::Failed("it is no name in DNS".to_owned())),
+        QueryKind::Source => Err(LookupError::Failed("not a DNS name".to_owned())),
     }
 }
 
-/// Resolves a service and then each host that it names. The answer is valid for as long as the shortest of them all. A
-/// host that cannot be resolved does not affect the others.
+/// Resolves the SRV records of a service and then each of their target hosts. The answer has the lowest TTL of all
+/// these records. A host that cannot be resolved does not affect the others.
 async fn look_up_srv(
     system: &SystemConfig,
     query: &Query,
@@ -111,7 +111,7 @@ async fn look_up_srv(
             hosts.push((service, srv.target.to_ascii()));
         }
     }
-    // Name servers rotate their answers, so the order of the records means nothing.
+    // DNS servers rotate their answers, so sort the records into a stable order.
     hosts.sort();
     let lookups = hosts.iter().map(|(_, name)| look_up_host(system, name, query.family));
     let answers = join_all(lookups).await;
@@ -136,7 +136,9 @@ async fn look_up_srv(
         }
     }
     if addresses.is_empty() {
-        return Err(failure.unwrap_or_else(|| LookupError::Failed("the service is not offered".to_owned())));
+        return Err(
+            failure.unwrap_or_else(|| LookupError::Failed("the service has no SRV targets".to_owned()))
+        );
     }
     Ok(DnsAnswer { addresses, ttl: Duration::from_secs(ttl.into()), is_partial })
 }
@@ -162,14 +164,14 @@ async fn look_up_host(system: &SystemConfig, name: &str, family: Family) -> Resu
     Ok(HostAnswer { addresses: all.iter().filter_map(RData::ip_addr).collect(), ttl, missing })
 }
 
-/// Whether the name means this machine, whatever name servers say (RFC 6761 §6.3).
+/// Whether the name is `localhost` or a subdomain of it, which always resolves to loopback (RFC 6761 §6.3).
 fn is_localhost(name: &str) -> bool {
     let last = name.trim_end_matches('.').rsplit('.').next();
     last.is_some_and(|label| label.eq_ignore_ascii_case("localhost"))
 }
 
-/// Asks for each possible name until there is an answer. A name that fails does not keep the next one from being tried;
-/// if no server answers at all, asking for more names is of no use.
+/// Queries each candidate from the search list until one resolves. A failed candidate does not stop the search, unless
+/// no server responds at all.
 async fn search(
     system: &SystemConfig,
     name: &str,
@@ -183,7 +185,7 @@ async fn search(
                 name.set_fqdn(true);
                 client::query_servers(&system.servers, &mut order, &name, record_types).await
             }
-            Err(error) => Err(LookupError::Failed(format!("`{candidate}` is no name: {error}"))),
+            Err(error) => Err(LookupError::Failed(format!("invalid DNS name `{candidate}`: {error}"))),
         };
         match found {
             Ok(records) => return Ok(records),

@@ -1,5 +1,6 @@
-//! Parses `/etc/hosts` and `/etc/resolv.conf` as the C library of Linux does (hosts(5), resolv.conf(5)), so that a name
-//! means the same here as to every other program of the machine. Pure; [`super::files`] reads the files.
+//! Parses `/etc/hosts` and `/etc/resolv.conf` as glibc does (hosts(5), resolv.conf(5)), so that a name resolves the
+//! same here as in every other program on the machine. Pure, except for looking up the interface index of an IPv6 zone
+//! ID; [`super::files`] reads the files.
 
 use std::{
     collections::HashMap,
@@ -9,19 +10,18 @@ use std::{
 
 use crate::config::Family;
 
-/// Largest number of name servers that are asked (`MAXNS` of resolv.h).
+/// Maximum number of DNS servers that are queried (`MAXNS` of resolv.h).
 const SERVERS_MAX: usize = 3;
-/// Port of name servers.
 const DNS_PORT: u16 = 53;
 
-/// The names that the machine knows itself, and the name servers for all others.
+/// The system's resolver configuration: `/etc/hosts` and `/etc/resolv.conf`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct SystemConfig {
     pub(super) hosts: Hosts,
     pub(super) servers: ResolvConf,
 }
 
-/// Names and their addresses, in the order of the lines.
+/// The entries of `/etc/hosts`: each name with its addresses, in file order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Hosts(HashMap<String, Vec<IpAddr>>);
 
@@ -42,7 +42,7 @@ impl Hosts {
         Hosts(hosts)
     }
 
-    /// Returns the addresses of all lines with this name, in upper or lower case. For IPv4, `::1` counts as 127.0.0.1.
+    /// Returns the addresses of all lines with this name, ignoring case. For IPv4, `::1` counts as 127.0.0.1.
     pub(super) fn find(&self, name: &str, family: Family) -> Vec<IpAddr> {
         let of_family = |ip: &IpAddr| match (family, ip.to_canonical()) {
             (Family::V4, IpAddr::V6(Ipv6Addr::LOCALHOST)) => Some(Ipv4Addr::LOCALHOST.into()),
@@ -60,31 +60,31 @@ impl Hosts {
     }
 }
 
-/// The name servers, and how they are asked.
+/// The settings of `/etc/resolv.conf`: DNS servers, search list and options.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ResolvConf {
-    /// The name servers in the order in which they are asked; never empty.
+    /// The DNS servers in the order in which they are queried; never empty.
     pub(super) addresses: Vec<SocketAddr>,
     /// Domains in which a short name is searched.
     search: Vec<String>,
-    /// Number of dots from which on a name is tried as it is before it is searched.
+    /// Minimum number of dots for a name to be tried as an absolute name before the search list is applied.
     ndots: usize,
-    /// How long one server may take to answer.
+    /// How long to wait for a response from one server.
     pub(super) timeout: Duration,
-    /// Number of times that a silent server is asked.
+    /// Number of times that an unresponsive server is queried.
     pub(super) attempts: u32,
-    /// Whether the servers take turns at being asked first.
+    /// Whether the server that is queried first rotates round robin.
     pub(super) rotate: bool,
     pub(super) use_edns: bool,
-    /// Whether questions go over TCP only.
+    /// Whether queries use TCP only (`use-vc`).
     pub(super) use_tcp: bool,
-    /// Whether no IPv6 addresses are asked for.
+    /// Whether AAAA queries are suppressed (`no-aaaa`).
     pub(super) no_aaaa: bool,
-    /// Whether a name without a dot is only searched and never tried as it is.
+    /// Whether a name without a dot is only tried with the search list, never as an absolute name (`no-tld-query`).
     no_tld_query: bool,
 }
 
-/// The settings without a file: the name server is this machine.
+/// The settings when there is no `/etc/resolv.conf`: the DNS server is 127.0.0.1.
 impl Default for ResolvConf {
     fn default() -> ResolvConf {
         ResolvConf {
@@ -102,14 +102,14 @@ impl Default for ResolvConf {
     }
 }
 
-/// Settings of the process and the machine that complement `/etc/resolv.conf`.
+/// The environment variables and host name that complement `/etc/resolv.conf`.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ResolverEnv {
     /// The variable `LOCALDOMAIN`, which replaces `search`.
     pub(super) local_domain: Option<String>,
     /// The variable `RES_OPTIONS`, which is applied after `options`.
     pub(super) options: Option<String>,
-    /// The host name. The part after its first dot is searched if there is no other domain.
+    /// The host name. The part after its first dot is the search domain if no other is configured.
     pub(super) host_name: String,
 }
 
@@ -145,7 +145,7 @@ impl ResolvConf {
         servers
     }
 
-    /// Applies options. Unknown ones, and those about other things, are ignored.
+    /// Applies the options of an `options` line or of `RES_OPTIONS`. Unknown and irrelevant options are ignored.
     fn apply_options(&mut self, options: &str) {
         for option in options.split_whitespace() {
             let (name, number) = option.split_once(':').unwrap_or((option, ""));
@@ -164,7 +164,7 @@ impl ResolvConf {
         }
     }
 
-    /// Returns the fully qualified names to ask for, one after the other until there is an answer.
+    /// Returns the fully qualified names to query for `name`, in the order in which to try them.
     pub(super) fn candidates(&self, name: &str) -> Vec<String> {
         if let Some(absolute) = name.strip_suffix('.') {
             return vec![absolute.to_owned()];
@@ -191,7 +191,7 @@ impl ResolvConf {
     }
 }
 
-/// Parses the address of a name server; an IPv6 address may name its link, as in `fe80::1%eth0`.
+/// Parses the address of a DNS server; an IPv6 address may have a zone ID, as in `fe80::1%eth0`.
 fn parse_nameserver(text: &str) -> Option<SocketAddr> {
     let Some((address, interface)) = text.split_once('%') else {
         return Some(SocketAddr::new(text.parse().ok()?, DNS_PORT));

@@ -159,12 +159,12 @@ fn all_or_the_first_address_of_an_answer_is_used() {
     assert_eq!(
         select_addresses(ResolveMode::First, &answer, &ips("1.1.1.1")),
         resolved_addresses("1.1.1.1"),
-        "it stays"
+        "address is kept"
     );
     assert_eq!(
         select_addresses(ResolveMode::First, &answer, &ips("9.9.9.9")),
         resolved_addresses("3.3.3.3"),
-        "it moves"
+        "address changes"
     );
     assert_eq!(select_addresses(ResolveMode::First, &[], &ips("9.9.9.9")), resolved_addresses(""));
 }
@@ -216,10 +216,10 @@ async fn wait_for_state(
     };
     let expected = NameState { resolution, addresses: resolved_addresses(addresses).into() };
     let settled = tokio::time::timeout(10 * SECOND, name.wait_for(|state| *state == expected)).await;
-    assert!(settled.is_ok(), "not {expected:?}");
+    assert!(settled.is_ok(), "timed out waiting for {expected:?}");
 }
 
-/// Returns a question whose answers live for a tenth of a second, so that changes are seen soon.
+/// Returns a query whose answers are cached for only 100 ms, so that changes are picked up quickly.
 fn short_ttl_query() -> Query {
     Query { min_ttl: Duration::ZERO, max_ttl: Duration::ZERO, stale: SECOND / 2, ..query() }
 }
@@ -304,7 +304,7 @@ async fn an_srv_name_resolves_to_the_addresses_and_ports_of_its_hosts() {
     // The service is decidedly not available (RFC 2782).
     server.set_service("_no._tcp.test", &["0 0 0 ."]);
     let mut none = resolver.watch(Query { host: "_no._tcp.test".into(), kind: QueryKind::Srv, ..query() });
-    wait_for_state(&mut none, Err("the service is not offered"), "").await;
+    wait_for_state(&mut none, Err("the service has no SRV targets"), "").await;
 }
 
 #[test]
@@ -341,9 +341,9 @@ async fn subscribers_share_one_lookup_and_an_unused_name_is_removed() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(10 * SECOND, removed).await.expect("the task of the name ends");
+    tokio::time::timeout(10 * SECOND, removed).await.expect("the refresh task exits");
     wait_for_state(&mut resolver.watch(query()), Ok(()), "10.0.0.1").await;
-    assert_eq!(server.questions(), 4, "a new listener asks again");
+    assert_eq!(server.questions(), 4, "a new subscriber triggers a new lookup");
 }
 
 #[tokio::test]

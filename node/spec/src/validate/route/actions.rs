@@ -1,4 +1,4 @@
-//! Checks the changes that a route makes to messages, and the answers that it gives itself.
+//! Validates the rewrites, header changes, redirects and direct responses of a route.
 
 use std::time::Duration;
 
@@ -11,14 +11,15 @@ use crate::{
 };
 
 const MAX_EDITS: usize = 50;
-/// Two years, which is what lists of browsers ask for.
+/// Longest HSTS `max-age`: two years, as recommended for browser preload lists.
 const MAX_HSTS: Duration = Duration::from_secs(2 * 365 * 24 * 3600);
 const MAX_VALUE_BYTES: usize = 4 * 1024;
-/// Largest body of an answer, in bytes. It is kept in memory and written at once; a target should serve larger ones.
+/// Largest body of a direct response, in bytes. It is kept in memory and written at once; a target should serve larger
+/// ones.
 const MAX_BODY_BYTES: usize = 64 * 1024;
 
-/// Header fields that a route must not change, because they are about one connection, or decide where a message ends or
-/// whom it is for (RFC 9110 §7.6.1, RFC 9112 §6).
+/// Headers that a route must not change, because they are hop-by-hop, or determine the framing or destination of a
+/// message (RFC 9110 §7.6.1, RFC 9112 §6).
 const PROTECTED_HEADERS: [&str; 13] = [
     "connection",
     "content-length",
@@ -57,12 +58,12 @@ pub(super) fn validate(path: &str, route: &Route, findings: &mut Findings) {
         ("mirror", mirror.is_some()),
     ];
     for (field, _) in forwarding_fields.into_iter().filter(|(_, is_set)| *is_set) {
-        let message = format!("`{field}` is about requests that go to targets, and this route has none");
+        let message = format!("`{field}` applies only to routes that forward requests to targets");
         findings.add(&format!("{path}.{field}"), CONTRADICTION, message);
     }
 }
 
-/// Checks the fields of all responses of an app.
+/// Checks the app-level `response_headers`.
 pub(super) fn validate_app_headers(spec: &AppSpec, findings: &mut Findings) {
     let ResponseHeaders { hsts, security: _, set, add, remove } = &spec.response_headers;
     let edits = HeaderEdits { set: set.clone(), add: add.clone(), remove: remove.clone() };
@@ -74,10 +75,11 @@ pub(super) fn validate_app_headers(spec: &AppSpec, findings: &mut Findings) {
             && listen.redirect_https == RedirectHttps::Off
     };
     if let Some(listen) = spec.listen.iter().find(is_plain).filter(|_| !hsts.is_zero()) {
-        let message = format!("port {} answers without TLS, where browsers must not be told so", listen.port);
+        let message =
+            format!("HSTS must not be sent over plain HTTP, but port {} serves without TLS", listen.port);
         findings
             .add("response_headers.hsts", CONTRADICTION, message)
-            .help("send its clients to https: `redirect_https = true`");
+            .help("redirect its clients to HTTPS: `redirect_https = true`");
     }
 }
 
@@ -85,14 +87,18 @@ fn validate_respond(path: &str, respond: &Respond, findings: &mut Findings) {
     let Respond { status, headers, body } = respond;
     findings.check_range(&format!("{path}.status"), *status, 200..=599);
     if matches!(status, 204 | 205 | 304) && !body.is_empty() {
-        findings.add(&format!("{path}.body"), CONTRADICTION, format!("a {status} has no body"));
+        findings.add(
+            &format!("{path}.body"),
+            CONTRADICTION,
+            format!("a {status} response must not have a body"),
+        );
     }
     if body.len() > MAX_BODY_BYTES {
-        let message = format!("the body has {} bytes; at most {MAX_BODY_BYTES}", body.len());
+        let message = format!("the body is {} bytes long; the limit is {MAX_BODY_BYTES}", body.len());
         findings.add(&format!("{path}.body"), TOO_LARGE, message);
     }
     if headers.len() > MAX_EDITS {
-        let message = format!("{} fields; at most {MAX_EDITS}", headers.len());
+        let message = format!("too many headers: {}; the limit is {MAX_EDITS}", headers.len());
         findings.add(&format!("{path}.headers"), TOO_LARGE, message);
     }
     for (name, value) in headers {
@@ -108,12 +114,12 @@ fn validate_redirect(path: &str, redirect: &Redirect, findings: &mut Findings) {
     }
     if scheme.is_none() && host.is_none() && port.is_none() && target.is_none() {
         findings
-            .add(path, MISSING, "a redirect to where the request was is a loop")
-            .help("say where to: `scheme`, `host`, `port` or `path`");
+            .add(path, MISSING, "the redirect does not change the URL, so it would loop")
+            .help("set at least one of `scheme`, `host`, `port` and `path`");
     }
     if let Some(host) = host.as_ref().filter(|host| !is_host(host)) {
         let message = format!("`{host}` is not a host name");
-        findings.add(&format!("{path}.host"), WRONG_VALUE, message).help("without scheme and port");
+        findings.add(&format!("{path}.host"), WRONG_VALUE, message).help("write it without scheme and port");
     }
     if *port == Some(0) {
         findings.check_range(&format!("{path}.port"), 0, 1..=65_535);
@@ -132,25 +138,25 @@ fn validate_rewrite(path: &str, rewrite: &Rewrite, findings: &mut Findings) {
         Some(pattern) => {
             super::validate_regex(&format!("{path}.regex"), pattern, findings);
             if let Some((other, _)) = prefix.iter().find(|(_, prefix)| prefix.is_some()) {
-                let message = format!("`regex` and `{other}` exclude each other");
+                let message = format!("`regex` and `{other}` are mutually exclusive");
                 findings.add(&format!("{path}.{other}"), CONTRADICTION, message);
             }
             let invalid = |b: u8| !b.is_ascii_graphic() || matches!(b, b'#' | b'<' | b'>' | b'`' | b'?');
             if replace.bytes().any(invalid) || replace.len() > MAX_VALUE_BYTES {
-                let message = format!("`{replace}` cannot be a part of a path");
+                let message = format!("`{replace}` is not valid in a path");
                 findings.add(&format!("{path}.replace"), WRONG_VALUE, message).help(
-                    "spaces and characters outside ASCII are percent-encoded, and the query stays as it is",
+                    "spaces and non-ASCII characters must be percent-encoded, and the query cannot be rewritten",
                 );
             }
         }
         None if !replace.is_empty() => findings
-            .add(&format!("{path}.replace"), MISSING, "it is not said what to replace")
-            .help("write `regex`, too"),
+            .add(&format!("{path}.replace"), MISSING, "`replace` requires `regex`")
+            .help("add `regex`"),
         None => {}
     }
     for (name, prefix) in [("strip_prefix", strip_prefix), ("add_prefix", add_prefix)] {
         let Some(prefix) = prefix else { continue };
-        let query = prefix.contains('?').then_some("a query (`?`) is no part of it");
+        let query = prefix.contains('?').then_some("it must not contain a query (`?`)");
         if let Some(reason) = strict_path_error(prefix).or(query) {
             findings.add(
                 &format!("{path}.{name}"),
@@ -162,7 +168,7 @@ fn validate_rewrite(path: &str, rewrite: &Rewrite, findings: &mut Findings) {
                 .add(
                     &format!("{path}.{name}"),
                     WRONG_VALUE,
-                    format!("no path begins with `{prefix}`: `*` stands for itself"),
+                    format!("no path begins with `{prefix}`: `*` is matched literally"),
                 )
                 .help("write the prefix without it");
         }
@@ -170,7 +176,7 @@ fn validate_rewrite(path: &str, rewrite: &Rewrite, findings: &mut Findings) {
 }
 
 fn strict_path_error(path: &str) -> Option<&'static str> {
-    let invalid = path.contains(['<', '>', '`']).then_some("`<`, `>` and `` ` `` are percent-encoded");
+    let invalid = path.contains(['<', '>', '`']).then_some("`<`, `>` and `` ` `` must be percent-encoded");
     let long = (path.len() > MAX_VALUE_BYTES).then_some("it is longer than 4 KiB");
     path_error(path).or(invalid).or(long)
 }
@@ -179,7 +185,7 @@ fn validate_header_edits(path: &str, edits: &HeaderEdits, findings: &mut Finding
     let HeaderEdits { set, add, remove } = edits;
     let count = set.len() + add.len() + remove.len();
     if count > MAX_EDITS {
-        findings.add(path, TOO_LARGE, format!("{count} changes of fields; at most {MAX_EDITS}"));
+        findings.add(path, TOO_LARGE, format!("too many header changes: {count}; the limit is {MAX_EDITS}"));
     }
     for (kind, values) in [("set", set), ("add", add)] {
         for (name, value) in values {
@@ -195,28 +201,29 @@ fn validate_header(path: &str, name: &str, value: &str, findings: &mut Findings)
     validate_header_name(path, name, findings);
     let is_line = value.bytes().all(|b| matches!(b, b'\t' | b' '..=b'~'));
     if !is_line {
-        let message = format!("the value of `{name}` is not one line of ASCII");
+        let message = format!("the value of `{name}` must be a single line of ASCII");
         findings
             .add(path, WRONG_VALUE, message)
-            .help("line ends and control characters would begin a new field");
+            .help("line breaks and control characters could start a new header");
     } else if value.trim_ascii() != value {
         findings.add(
             path,
             WRONG_VALUE,
-            format!("the value of `{name}` has space around it, which is not sent"),
+            format!("the value of `{name}` has leading or trailing whitespace, which would not be sent"),
         );
     } else if value.len() > MAX_VALUE_BYTES {
-        let message = format!("the value of `{name}` has {} bytes; at most {MAX_VALUE_BYTES}", value.len());
+        let message =
+            format!("the value of `{name}` is {} bytes long; the limit is {MAX_VALUE_BYTES}", value.len());
         findings.add(path, TOO_LARGE, message);
     }
 }
 
 fn validate_header_name(path: &str, name: &str, findings: &mut Findings) {
     if !is_token(name) {
-        findings.add(path, WRONG_VALUE, format!("`{name}` is not the name of a field"));
+        findings.add(path, WRONG_VALUE, format!("`{name}` is not a valid header name"));
     } else if PROTECTED_HEADERS.contains(&name.to_ascii_lowercase().as_str()) {
         findings
-            .add(path, CONTRADICTION, format!("`{name}` is not for a route to change"))
-            .help("the proxy writes what frames a message and what is about its connections itself");
+            .add(path, CONTRADICTION, format!("the `{name}` header cannot be changed"))
+            .help("the proxy sets framing and hop-by-hop headers itself");
     }
 }

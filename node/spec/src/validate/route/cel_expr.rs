@@ -1,8 +1,8 @@
-//! Checks rules in CEL: whether an expression can be true or false for a request at all.
+//! Type-checks CEL match expressions: an expression must be able to evaluate to a boolean for a request.
 //!
-//! CEL itself finds type errors only while it runs. Here, each part gets the type that it must have, so that a mistake
-//! is found before anything depends on the rule. A part whose type cannot be known, such as an element of a mixed list,
-//! fits everywhere.
+//! CEL itself detects type errors only at run time. This module infers a type for each subexpression, so that errors
+//! are found before the route is deployed. A subexpression of unknown type, such as an element of a mixed list, is
+//! compatible with every type.
 
 use cel::{
     Env,
@@ -21,7 +21,7 @@ enum Type {
     Text,
     Bytes,
     Null,
-    /// A map from text to text, such as `headers` and `query`.
+    /// A map from strings to strings, such as `headers` and `query`.
     StringMap,
     Map,
     List,
@@ -30,12 +30,12 @@ enum Type {
 impl Type {
     fn name(self) -> &'static str {
         match self {
-            Type::Any => "anything",
-            Type::Bool => "true or false",
+            Type::Any => "any type",
+            Type::Bool => "a boolean",
             Type::Int => "a number",
             Type::Uint => "an unsigned number",
-            Type::Double => "a fraction",
-            Type::Text => "a text",
+            Type::Double => "a floating-point number",
+            Type::Text => "a string",
             Type::Bytes => "bytes",
             Type::Null => "null",
             Type::StringMap | Type::Map => "a map",
@@ -58,23 +58,23 @@ const VARIABLES: [(&str, &str, Type); 6] = [
     ("source", "ip", Type::Text),
 ];
 
-/// Checks a rule. The error says what is wrong, in words.
+/// Parses and type-checks a CEL expression. The error is a message for the user.
 pub(super) fn check(text: &str) -> Result<(), String> {
     if text.len() > MAX_BYTES {
-        return Err(format!("it has {} bytes; at most {MAX_BYTES}", text.len()));
+        return Err(format!("it is {} bytes long; the limit is {MAX_BYTES}", text.len()));
     }
     let parser = Env::stdlib().with_optional_support(false).parser();
     let parsed = parser.parse(text).map_err(|errors| match errors.errors.first() {
         Some(error) => format!("at character {}: {}", error.pos.1, error.msg),
-        None => "it cannot be read".to_owned(),
+        None => "failed to parse it".to_owned(),
     })?;
     match type_of(&parsed, &mut Vec::new())? {
         Type::Bool | Type::Any => Ok(()),
-        other => Err(format!("it is {} and not true or false", other.name())),
+        other => Err(format!("it evaluates to {}, not a boolean", other.name())),
     }
 }
 
-/// Returns the type of an expression. `scope` has the variables of the macros around it.
+/// Returns the type of an expression. `scope` holds the variables of the enclosing macros.
 fn type_of(expr: &IdedExpr, scope: &mut Vec<(String, Type)>) -> Result<Type, String> {
     match &expr.expr {
         Expr::Literal(literal) => Ok(match literal {
@@ -100,7 +100,7 @@ fn type_of(expr: &IdedExpr, scope: &mut Vec<(String, Type)>) -> Result<Type, Str
                 _ => match type_of(&select.operand, scope)? {
                     Type::StringMap => Type::Text,
                     Type::Map | Type::Any => Type::Any,
-                    other => return Err(format!("{} has no `{}`", other.name(), select.field)),
+                    other => return Err(format!("{} has no field `{}`", other.name(), select.field)),
                 },
             };
             Ok(if select.test { Type::Bool } else { kind })
@@ -122,17 +122,17 @@ fn type_of(expr: &IdedExpr, scope: &mut Vec<(String, Type)>) -> Result<Type, Str
             Ok(Type::Map)
         }
         Expr::Comprehension(comprehension) => type_of_comprehension(comprehension, scope),
-        Expr::Struct(made) => Err(format!("there is no type `{}`", made.type_name)),
+        Expr::Struct(made) => Err(format!("unknown type `{}`", made.type_name)),
         Expr::Unspecified => Err("it is empty".to_owned()),
     }
 }
 
 fn unknown_variable_message(name: &str) -> String {
     let names: Vec<String> = VARIABLES.iter().map(|(of, field, _)| format!("`{of}.{field}`")).collect();
-    format!("there is no `{name}`; there are {}", names.join(", "))
+    format!("unknown variable `{name}`; expected one of {}", names.join(", "))
 }
 
-/// Returns the type of `all`, `exists`, `filter` or `map`, which are expanded at this point.
+/// Returns the type of a comprehension, which the parser expands the macros `all`, `exists`, `filter` and `map` to.
 fn type_of_comprehension(
     comprehension: &ComprehensionExpr,
     scope: &mut Vec<(String, Type)>,
@@ -150,7 +150,7 @@ fn type_of_comprehension(
     let element_type = match type_of(iter_range, scope)? {
         Type::StringMap => Type::Text,
         Type::List | Type::Map | Type::Any => Type::Any,
-        other => return Err(format!("{} has no members to go through", other.name())),
+        other => return Err(format!("cannot iterate over {}", other.name())),
     };
     let outer_len = scope.len();
     let accumulator_type = type_of(accu_init, scope)?;
@@ -169,7 +169,7 @@ fn expect(found: Type, expected: Type) -> Result<(), String> {
     if found.is_compatible(expected) {
         Ok(())
     } else {
-        Err(format!("{} is where {} belongs", found.name(), expected.name()))
+        Err(format!("found {} where {} is expected", found.name(), expected.name()))
     }
 }
 
@@ -203,10 +203,10 @@ fn type_of_call(call: &CallExpr, scope: &mut Vec<(String, Type)>) -> Result<Type
         (op::LESS | op::LESS_EQUALS | op::GREATER | op::GREATER_EQUALS, [left, _]) => {
             check_operands("compared")?;
             let is_ordered = !matches!(left, Type::StringMap | Type::Map | Type::List | Type::Null);
-            if is_ordered { Ok(Type::Bool) } else { Err(format!("{} has no order", left.name())) }
+            if is_ordered { Ok(Type::Bool) } else { Err(format!("{} cannot be ordered", left.name())) }
         }
         (op::ADD | op::SUBSTRACT | op::MULTIPLY | op::DIVIDE | op::MODULO, [left, right]) => {
-            check_operands("calculated with")?;
+            check_operands("combined in arithmetic")?;
             let result_type = if *left == Type::Any { *right } else { *left };
             let is_supported = match result_type {
                 Type::Any | Type::Int | Type::Uint | Type::Double => true,
@@ -216,21 +216,21 @@ fn type_of_call(call: &CallExpr, scope: &mut Vec<(String, Type)>) -> Result<Type
             if is_supported {
                 Ok(result_type)
             } else {
-                Err(format!("{} cannot be calculated with", result_type.name()))
+                Err(format!("{} does not support this arithmetic operator", result_type.name()))
             }
         }
         (op::NEGATE, [one]) if one.is_compatible(Type::Int) || one.is_compatible(Type::Double) => Ok(*one),
-        (op::NEGATE, [one]) => Err(format!("{} cannot be calculated with", one.name())),
+        (op::NEGATE, [one]) => Err(format!("{} cannot be negated", one.name())),
         (op::INDEX, [of, at]) => match of {
             Type::StringMap => expect(*at, Type::Text).map(|()| Type::Text),
             Type::List => expect(*at, Type::Int).map(|()| Type::Any),
             Type::Map | Type::Any => Ok(Type::Any),
-            other => Err(format!("{} has no members", other.name())),
+            other => Err(format!("{} cannot be indexed", other.name())),
         },
         (op::IN, [one, of]) => match of {
             Type::StringMap => expect(*one, Type::Text).map(|()| Type::Bool),
             Type::List | Type::Map | Type::Any => Ok(Type::Bool),
-            other => Err(format!("{} has no members", other.name())),
+            other => Err(format!("`in` needs a list or a map, not {}", other.name())),
         },
         ("startsWith" | "endsWith" | "contains" | "matches", [_, _]) => all(Type::Text).map(|()| Type::Bool),
         ("size", [one]) => match one {
@@ -244,11 +244,11 @@ fn type_of_call(call: &CallExpr, scope: &mut Vec<(String, Type)>) -> Result<Type
         ("bool", [_]) => Ok(Type::Bool),
         ("bytes", [_]) => Ok(Type::Bytes),
         ("dyn", [_]) => Ok(Type::Any),
-        _ => Err(format!("there is no function `{name}` of {}", format_argument_count(types.len()))),
+        _ => Err(format!("no function `{name}` takes {}", format_argument_count(types.len()))),
     }
 }
 
-/// Returns the texts that something is compared with.
+/// Returns the string literals of an operand: the operand itself, or the elements of a list.
 fn string_literals(expr: &IdedExpr) -> impl Iterator<Item = &str> {
     let elements = match &expr.expr {
         Expr::List(list) => list.elements.as_slice(),
@@ -260,23 +260,23 @@ fn string_literals(expr: &IdedExpr) -> impl Iterator<Item = &str> {
     })
 }
 
-/// Checks that a request can have this text at that place at all.
+/// Checks that a request variable can ever equal the literal that it is compared with.
 fn check_possible_value(variable: &IdedExpr, text: &str) -> Result<(), String> {
     let Expr::Select(select) = &variable.expr else { return Ok(()) };
     let Expr::Ident(name) = &select.operand.expr else { return Ok(()) };
     let (reason, suggestion) = match (name.as_str(), select.field.as_str()) {
         ("request", "method") if text.bytes().any(|byte| byte.is_ascii_lowercase()) => {
-            ("methods are in capitals", text.to_ascii_uppercase())
+            ("methods are upper case", text.to_ascii_uppercase())
         }
         ("request", "host") if !text.starts_with('[') && text.contains(':') => {
             ("it has no port", text.split(':').next().unwrap_or_default().to_ascii_lowercase())
         }
         ("request", "host") if text.bytes().any(|byte| byte.is_ascii_uppercase()) => {
-            ("it is in lower case", text.to_ascii_lowercase())
+            ("it is lower case", text.to_ascii_lowercase())
         }
         ("request", "path") if !text.starts_with('/') => ("paths begin with `/`", format!("/{text}")),
         ("request", "path") if text.contains('?') => {
-            ("the query is no part of it", text.split('?').next().unwrap_or_default().to_owned())
+            ("it does not include the query", text.split('?').next().unwrap_or_default().to_owned())
         }
         ("source", "ip") if text.parse::<std::net::IpAddr>().is_err() => {
             return Err(format!(
@@ -285,11 +285,11 @@ fn check_possible_value(variable: &IdedExpr, text: &str) -> Result<(), String> {
         }
         _ => return Ok(()),
     };
-    Err(format!("`{name}.{}` is never `{text}`, for {reason}: write \"{suggestion}\"", select.field))
+    Err(format!("`{name}.{}` is never `{text}`, because {reason}: write \"{suggestion}\"", select.field))
 }
 
 fn format_argument_count(values: usize) -> String {
-    if values == 1 { "one value".to_owned() } else { format!("{values} values") }
+    if values == 1 { "one argument".to_owned() } else { format!("{values} arguments") }
 }
 
 #[cfg(test)]
@@ -319,42 +319,45 @@ mod tests {
     #[test]
     fn invalid_expressions_are_rejected_with_a_reason() {
         for (rule, reason) in [
-            ("request.path", "it is a text and not true or false"),
-            ("1 + 1", "it is a number and not true or false"),
-            ("request.path == 1", "a text and a number cannot be compared"),
-            ("request.path && true", "a text is where true or false belongs"),
-            ("true && request.path == 1", "a text and a number cannot be compared"),
-            ("request.path - 'x' == ''", "a text cannot be calculated with"),
-            ("request.headers[1] == ''", "a number is where a text belongs"),
-            ("request.path.foo == ''", "a text has no `foo`"),
-            ("request.path.startsWith(1)", "a number is where a text belongs"),
-            ("request.path.lower() == ''", "there is no function `lower` of one value"),
-            ("request.headers < request.query", "a map has no order"),
-            ("'a' in request.path", "a text has no members"),
-            ("-request.path == ''", "a text cannot be calculated with"),
+            ("request.path", "it evaluates to a string, not a boolean"),
+            ("1 + 1", "it evaluates to a number, not a boolean"),
+            ("request.path == 1", "a string and a number cannot be compared"),
+            ("request.path && true", "found a string where a boolean is expected"),
+            ("true && request.path == 1", "a string and a number cannot be compared"),
+            ("request.path - 'x' == ''", "a string does not support this arithmetic operator"),
+            ("request.headers[1] == ''", "found a number where a string is expected"),
+            ("request.path.foo == ''", "a string has no field `foo`"),
+            ("request.path.startsWith(1)", "found a number where a string is expected"),
+            ("request.path.lower() == ''", "no function `lower` takes one argument"),
+            ("request.headers < request.query", "a map cannot be ordered"),
+            ("'a' in request.path", "`in` needs a list or a map, not a string"),
+            ("-request.path == ''", "a string cannot be negated"),
             (
                 "request.method == 'get'",
-                "`request.method` is never `get`, for methods are in capitals: write \"GET\"",
+                "`request.method` is never `get`, because methods are upper case: write \"GET\"",
             ),
             (
                 "request.host in ['a.b', 'A.b']",
-                "`request.host` is never `A.b`, for it is in lower case: write \"a.b\"",
+                "`request.host` is never `A.b`, because it is lower case: write \"a.b\"",
             ),
-            ("'a:80' != request.host", "`request.host` is never `a:80`, for it has no port: write \"a\""),
-            ("request.path == 'x'", "`request.path` is never `x`, for paths begin with `/`: write \"/x\""),
+            ("'a:80' != request.host", "`request.host` is never `a:80`, because it has no port: write \"a\""),
+            (
+                "request.path == 'x'",
+                "`request.path` is never `x`, because paths begin with `/`: write \"/x\"",
+            ),
             (
                 "source.ip == '10.0.0.0/8'",
                 "`source.ip` is never `10.0.0.0/8`: write `source.ip.startsWith(\"10.\")`, or one address",
             ),
-            ("request.path.all(c, true)", "a text has no members to go through"),
-            ("[1].exists(n, request.path)", "a text is where true or false belongs"),
+            ("request.path.all(c, true)", "cannot iterate over a string"),
+            ("[1].exists(n, request.path)", "found a string where a boolean is expected"),
         ] {
             assert_eq!(check(rule), Err(reason.to_owned()), "{rule}");
         }
         for (rule, reason) in [
-            ("reqest.path == ''", "there is no `reqest.path`; there are `request.method`, "),
-            ("request.body == ''", "there is no `request.body`; "),
-            ("path == ''", "there is no `path`; "),
+            ("reqest.path == ''", "unknown variable `reqest.path`; expected one of `request.method`, "),
+            ("request.body == ''", "unknown variable `request.body`; "),
+            ("path == ''", "unknown variable `path`; "),
             ("request.path ==", "at character "),
             ("(", "at character "),
             ("", "at character "),
@@ -362,8 +365,6 @@ mod tests {
             let found = check(rule).unwrap_err();
             assert!(found.starts_with(reason), "{rule}: {found}");
         }
-        assert!(
-            check(&format!("'{}' == ''", "x".repeat(2000))).unwrap_err().starts_with("it has 2008 bytes")
-        );
+        assert!(check(&format!("'{}' == ''", "x".repeat(2000))).unwrap_err().starts_with("it is 2008 bytes"));
     }
 }

@@ -6,7 +6,7 @@ use tokio::{io::AsyncReadExt, net::TcpListener, task::JoinSet, time::Instant};
 
 use super::*;
 
-/// Asks a server that reads something, sends `answer` and closes.
+/// Runs `probe` against a server that reads once, sends `response` and closes.
 async fn check(probe: &Probe, response: &'static str) -> Result<(), String> {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -35,12 +35,12 @@ async fn an_http_probe_checks_the_status_and_the_body() {
     for (expect, body, response, expected) in [
         (&[(200, 200)][..], "", ok, Ok(())),
         (&[(200, 200)], "all ok", ok, Ok(())),
-        (&[(200, 200)], "fine", ok, Err("the answer does not contain `fine`")),
+        (&[(200, 200)], "fine", ok, Err("the response does not contain `fine`")),
         (&[(200, 200)], "", unavailable, Err("HTTP 503, expected 200")),
         (&[(200, 299), (304, 304)], "", unavailable, Err("HTTP 503, expected 200-299, 304")),
         (&[(500, 599)], "", unavailable, Ok(())),
-        (&[(200, 200)], "", "", Err("closed without an answer")),
-        (&[(200, 200)], "", "SSH-2.0\r\n", Err("the answer is not HTTP/1.1")),
+        (&[(200, 200)], "", "", Err("closed without a response")),
+        (&[(200, 200)], "", "SSH-2.0\r\n", Err("the response is not HTTP/1.1")),
     ] {
         let verdict = check(&http_probe(expect, body), response).await;
         assert_eq!(verdict, expected.map_err(str::to_owned), "{response}");
@@ -57,8 +57,8 @@ async fn a_tcp_probe_passes_if_it_receives_data_or_the_connection_stays_open() {
     };
     assert_eq!(check(&probe("+PONG"), "+PONG\r\n").await, Ok(()));
     assert_eq!(check(&probe(""), "hello").await, Ok(()));
-    assert_eq!(check(&probe(""), "").await, Err("closed at once".to_owned()));
-    let mismatch = "the answer does not contain `+PONG`".to_owned();
+    assert_eq!(check(&probe(""), "").await, Err("connection closed immediately".to_owned()));
+    let mismatch = "the response does not contain `+PONG`".to_owned();
     assert_eq!(check(&probe("+PONG"), "-ERR\r\n").await, Err(mismatch));
 
     let quiet = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -67,7 +67,7 @@ async fn a_tcp_probe_passes_if_it_receives_data_or_the_connection_stays_open() {
     assert_eq!(run_probe(&silent, address, &key(), &ProbeSettings::default()).await, Ok(()));
     let short_timeout = Probe { timeout: Duration::from_millis(50), ..probe("+PONG") };
     let timed_out = run_probe(&short_timeout, address, &key(), &ProbeSettings::default()).await;
-    assert_eq!(timed_out, Err("no answer within 50ms".to_owned()));
+    assert_eq!(timed_out, Err("no response within 50ms".to_owned()));
     drop(quiet);
     let gone = run_probe(&silent, address, &key(), &ProbeSettings::default()).await;
     assert_eq!(gone, Err("connection refused".to_owned()));
@@ -75,7 +75,7 @@ async fn a_tcp_probe_passes_if_it_receives_data_or_the_connection_stays_open() {
 
 #[tokio::test]
 async fn a_grpc_probe_calls_the_health_service() {
-    // Two servers that tonic makes: one without any service, and one that answers what it is told to.
+    // The server's health status depends on the requested service name.
     let probe =
         |service: &str| Probe { ask: ProbeType::Grpc, service: service.to_owned(), ..Probe::default() };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -140,28 +140,28 @@ async fn a_command_probe_runs_a_program_from_the_directory_within_its_limits() {
         Ok(())
     );
     let bad = run_probe(&probe(&["bad"], ""), address, &key(), &settings).await.unwrap_err();
-    assert_eq!(bad, "`bad` ended with exit status: 3: the queue is full");
+    assert_eq!(bad, "`bad` failed with exit status: 3: the queue is full");
     let missing = run_probe(&probe(&["missing"], ""), address, &key(), &settings).await.unwrap_err();
-    assert_eq!(missing, "run `missing`: entity not found");
+    assert_eq!(missing, "failed to run `missing`: entity not found");
     let none =
         run_probe(&probe(&["good"], ""), address, &key(), &ProbeSettings::default()).await.unwrap_err();
-    assert!(none.contains("runs no commands"), "{none}");
+    assert!(none.contains("command probes are disabled"), "{none}");
 
     let short = |words| Probe { timeout: Duration::from_millis(500), ..probe(words, "") };
     let began = Instant::now();
     for words in [&["loud"], &["slow"]] {
         let timed_out = run_probe(&short(words), address, &key(), &settings).await.unwrap_err();
-        assert_eq!(timed_out, "no answer within 500ms");
+        assert_eq!(timed_out, "no response within 500ms");
     }
-    assert!(began.elapsed() < Duration::from_secs(30), "it is given up, not waited for");
+    assert!(began.elapsed() < Duration::from_secs(30), "the command must be killed, not awaited");
     let child: i32 = std::fs::read_to_string(&pids).unwrap().trim().parse().unwrap();
     for _ in 0..500 {
-        // A zombie until its new parent looks is as dead as can be.
+        // A zombie that its new parent has not reaped yet counts as dead.
         let stat = std::fs::read_to_string(format!("/proc/{child}/stat")).unwrap_or_default();
         if stat.is_empty() || stat.contains(") Z ") {
             return;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    panic!("what the program had started lives on");
+    panic!("the command's child process is still running");
 }

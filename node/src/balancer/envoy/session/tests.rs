@@ -63,7 +63,7 @@ use EndpointState::{Drain, Ready, Unknown};
 fn a_change_is_sent_once_and_counts_when_it_is_acknowledged() {
     let mut session = StateOfTheWorld::new(3);
     let first = services(&[(1, Ready), (2, Ready)]);
-    assert!(session.next_response(&first).is_none(), "nothing was asked for");
+    assert!(session.next_response(&first).is_none(), "no subscription yet");
     session.handle_request(request(&["web"], "", None));
     let response = session.next_response(&first).unwrap();
     assert_eq!((response.nonce.as_str(), response.type_url.as_str()), ("3.1", EDS_TYPE_URL));
@@ -77,7 +77,7 @@ fn a_change_is_sent_once_and_counts_when_it_is_acknowledged() {
     let response = session.next_response(&second).unwrap();
     assert_eq!(hosts(&response.resources[0])[1], ("10.0.0.2".to_owned(), 3));
     session.handle_request(request(&["web"], "3.1", None));
-    assert_eq!(acked_states(&session), [Ready, Ready], "that was about the answer before");
+    assert_eq!(acked_states(&session), [Ready, Ready], "that ACK was for the previous response");
     session.handle_request(request(&["web"], "3.2", None));
     assert_eq!(acked_states(&session), [Ready, Drain]);
     assert_eq!(session.stream().acknowledged(), "3.2");
@@ -107,7 +107,7 @@ fn fleet(states: &[(&str, EndpointState)]) -> BTreeMap<String, Arc<Service>> {
     states.iter().map(one).collect()
 }
 
-/// The state of each service that the client has, and whether it has acknowledged the last answer.
+/// Returns the acknowledged state of each service, and whether the client has acknowledged the last response.
 fn ack_status(session: &impl Session) -> (Vec<Option<EndpointState>>, bool) {
     let stream = session.stream();
     let acked = stream.acked.values().map(|acked| acked.as_ref().map(|service| service.endpoints[0].state));
@@ -119,7 +119,7 @@ fn late_duplicate_and_skipped_acks_apply_to_the_response_with_their_nonce() {
     let names = ["mail", "web"];
     let mut session = StateOfTheWorld::new(3);
     session.handle_request(request(&names, "", None));
-    // Three answers are on their way before the client speaks of the first.
+    // Three responses are in flight before the client acknowledges the first.
     for states in [[Ready, Ready], [Ready, Drain], [Drain, Drain]] {
         session.next_response(&fleet(&[("mail", states[0]), ("web", states[1])])).unwrap();
     }
@@ -127,10 +127,10 @@ fn late_duplicate_and_skipped_acks_apply_to_the_response_with_their_nonce() {
     assert_eq!(ack_status(&session), (vec![Some(Ready), Some(Ready)], false));
     session.handle_request(request(&names, "3.1", None));
     assert_eq!(ack_status(&session), (vec![Some(Ready), Some(Ready)], false));
-    // The client says nothing about the second answer, but with the third it has had that too.
+    // The client skips the second response, but its ACK of the third covers it.
     session.handle_request(request(&names, "3.3", None));
     assert_eq!(ack_status(&session), (vec![Some(Drain), Some(Drain)], true));
-    // These nonces are from another leader, from the future, or from nobody.
+    // These nonces are from another leader, not sent yet, or malformed.
     for nonce in ["2.3", "3.4", "3.0", "3", "x"] {
         session.handle_request(request(&[], nonce, None));
         assert_eq!(ack_status(&session), (vec![Some(Drain), Some(Drain)], true), "{nonce}");

@@ -34,7 +34,7 @@ fn service(endpoints: &[(u8, EndpointState)]) -> Service {
     }
 }
 
-/// Makes a backend of rows such as `flotilla1 10.0.0.1:8080 100 0`: name, address, weight, admin bits.
+/// Builds a backend from rows such as `flotilla1 10.0.0.1:8080 100 0`: name, address, weight, admin bits.
 fn backend(rows: &[&str]) -> Backends {
     let server = |row: &&str| {
         let fields: Vec<&str> = row.split(' ').collect();
@@ -206,7 +206,7 @@ fn an_added_server_matches_the_proxy_protocol_mode_and_replaces_one_that_does_no
         "set server web/flotilla-n1.proxy state maint",
     ];
     check(ProxyMode::Off, "", &[proxy], &back, &["del server web/flotilla-n1.proxy"]);
-    // The user's own options count first.
+    // Explicit options take precedence.
     check(ProxyMode::Accept, "no-send-proxy-v2", &[plain], &[], &[]);
     check(ProxyMode::Require, "send-proxy", &[plain], &[], &[]);
 }

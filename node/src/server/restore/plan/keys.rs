@@ -1,7 +1,7 @@
 //! Plans the restore of secrets, certificates, the ACME account and the internal CA. Whatever the cluster already has
 //! under the same name is kept.
 //!
-//! All of this precedes the apps, so the leader never sees an app without its certificate and orders none.
+//! These are restored before the apps, so the leader never sees an app without its certificate and orders no new ones.
 
 use flotilla_proxy::certificate::CertificateInfo;
 use flotilla_raft_store::{
@@ -11,7 +11,7 @@ use flotilla_raft_store::{
 
 use super::RestorePlanner;
 
-const ENCRYPTED: &str = "it is encrypted for the cluster that made the backup";
+const ENCRYPTED: &str = "it is encrypted for the cluster that created the backup";
 const DIFFERS: &str = "the cluster has a different one under this name, which is kept";
 
 impl RestorePlanner<'_> {
@@ -23,7 +23,7 @@ impl RestorePlanner<'_> {
         self.restore_acme();
     }
 
-    /// Without this, the next backup of the new cluster could not restore keys.
+    /// Restores the recovery key, without which the keys in the new cluster's next backup could not be restored.
     fn restore_recovery_key(&mut self) {
         let is_unset = self.fleet.trust.as_ref().is_some_and(|trust| trust.recovery_recipient.is_none());
         let recipient = self.backup.trust.as_ref().and_then(|trust| trust.recovery_recipient.clone());
@@ -61,8 +61,7 @@ impl RestorePlanner<'_> {
         let Some(root) = &self.backup.root else { return };
         if let Some(current) = &self.fleet.root {
             if current.certificate != root.certificate {
-                let reason =
-                    "the cluster already has another one, which clients must trust: see `flotilla cert ca`";
+                let reason = "the cluster already has a different one, which clients must trust: see `flotilla cert ca`";
                 self.warn(WHAT, reason.to_owned());
             }
             return;
@@ -117,7 +116,7 @@ impl RestorePlanner<'_> {
         }
     }
 
-    /// Whether a certificate that the fleet manages is useless: it has expired, or is from another internal CA.
+    /// Whether a managed certificate must be issued again: it has expired, or was signed by a different internal CA.
     fn needs_reissue(&self, certificate: &Certificate) -> bool {
         let has_expired = || {
             let now = i64::try_from(self.now.wall.0 / 1000).unwrap_or(i64::MAX);

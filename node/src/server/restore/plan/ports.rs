@@ -7,7 +7,7 @@ use flotilla_spec::{AppName, Replicas};
 
 use super::{RestorePlanner, already_serving, is_absent, live_apps, version_of};
 
-/// Most (app, node) pairs in one command, so that it fits into a log entry.
+/// Maximum number of (app, node) pairs in one command, so that it fits into a log entry.
 const RESERVATIONS_PER_CHANGE: usize = 4_096;
 
 impl RestorePlanner<'_> {
@@ -49,7 +49,7 @@ impl RestorePlanner<'_> {
                 continue;
             }
             let current = self.fleet.allocated_ports(name, self.fleet.apps[name].wanted);
-            // Such an app reaches a node as soon as the node joins.
+            // An app that runs on all nodes is placed on a node as soon as the node joins.
             let follows_nodes = self.fleet.replicas(spec) == Replicas::All
                 && self.fleet.port_reservations.get(name).is_some();
             for (what, reason) in differences(name, &saved, &current, follows_nodes) {
@@ -59,7 +59,7 @@ impl RestorePlanner<'_> {
     }
 }
 
-/// What a client of the app would notice, as pairs of subject and explanation.
+/// Lists the port changes that clients of the app would notice, as pairs of subject and explanation.
 fn differences(
     app: &AppName,
     saved: &PortsByNode,
@@ -90,7 +90,7 @@ fn differences(
     found
 }
 
-/// `port 20000 on n1, port 20003 on n2`
+/// Formats the ports of one `listen` entry on all nodes: `port 20000 on n1, port 20003 on n2`.
 fn locations(by_node: &PortsByNode, entry: usize) -> String {
     let all =
         by_node.iter().filter_map(|(node, ports)| Some(format!("port {} on {node}", ports.get(entry)?)));

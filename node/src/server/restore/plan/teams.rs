@@ -1,4 +1,4 @@
-//! Plans the restore of teams, and keeps what is restored with the team that owned it.
+//! Plans the restore of teams. Restored objects keep the team that owned them.
 
 use std::collections::BTreeSet;
 
@@ -9,14 +9,16 @@ use super::RestorePlanner;
 use crate::teams::Scope;
 
 impl RestorePlanner<'_> {
-    /// A team that the cluster already has keeps its grants: an old file must not undo a revocation.
+    /// Restores missing teams. An existing team keeps its grants: an old backup must not undo a revocation.
     pub(super) fn restore_teams(&mut self) {
         for (name, saved) in self.backup.teams.iter() {
             let what = format!("team {name}");
             match self.fleet.teams.get(name) {
                 Some(current) if current == saved => {}
-                Some(_) => self
-                    .warn(&what, "it has other grants or quotas in the cluster, which are kept".to_owned()),
+                Some(_) => self.warn(
+                    &what,
+                    "the cluster has different grants or quotas for it, which are kept".to_owned(),
+                ),
                 None => {
                     let (grant, quotas) = (saved.grants.clone(), saved.quotas.clone());
                     let change =
@@ -27,7 +29,7 @@ impl RestorePlanner<'_> {
         }
     }
 
-    /// Makes a change that restores a secret or a certificate one of the team that owned it.
+    /// Attributes a change that restores a secret or certificate to the team that owns the object in the backup.
     pub(super) fn for_owner(&self, object: &Object, change: Change) -> Change {
         change.in_team(self.backup.teams.team_of(object), self.fleet.index)
     }
@@ -38,7 +40,8 @@ impl RestorePlanner<'_> {
         fleet.teams.team_of_app(&spec.name).map(str::to_owned)
     }
 
-    /// Holds an app to the rules of an apply, and keeps it from a secret or certificate whose name a team has taken since.
+    /// Authorizes an app as `app apply` would. Also rejects it if it refers to a secret or certificate whose name a
+    /// team has taken since the backup.
     pub(super) fn authorize(&self, spec: &AppSpec) -> Result<(), String> {
         let checked = Scope::of_team(self.team_of(spec)).check_specs(&self.fleet, &[spec]);
         checked.map_err(|denial| format!("{}; {}", denial.message, denial.help))?;

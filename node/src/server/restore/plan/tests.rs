@@ -5,7 +5,7 @@ use crate::rollout::plan::testing::{TestLog, app, member, spec};
 
 const LOCAL_NODE: NodeId = NodeId(1);
 
-/// A fleet with one node, which carries everything.
+/// A cluster with one node, on which all apps are placed.
 struct TestCluster(TestLog);
 
 impl TestCluster {
@@ -68,7 +68,7 @@ impl TestCluster {
         self.0.fleet.assignments_of(node, &app(name)).next_back().unwrap().1.ports[0]
     }
 
-    /// Makes a plan and carries it out.
+    /// Plans a restore and applies its changes.
     fn restore(&mut self, backup: &Fleet) -> Plan {
         let plan = self.plan(backup);
         for change in &plan.changes {
@@ -98,7 +98,7 @@ fn a_restore_into_a_new_cluster_restores_everything_with_its_versions() {
     let mut old = TestCluster::new();
     old.deploy("web", "80", "one");
     old.deploy("web", "80", "two");
-    // A version that failed does not come back.
+    // A failed version is not deployed again.
     let bad = old.apply_app("web", "80", "bad");
     let reason = "it fails".to_owned();
     old.coordinate(Transition::RollBack { app: app("web"), generation: bad, reason });
@@ -170,7 +170,7 @@ fn an_app_is_not_restored_if_a_newer_app_has_taken_its_port() {
     let backup = cluster.0.fleet.clone();
     cluster.deploy("b", "82", "");
     cluster.deploy("c", "81", "");
-    // `c` is not in the backup, and stays.
+    // `c` is not in the backup, so it is kept.
     let plan = cluster.plan(&backup);
     let [RestoreIssue { item, reason }] = &plan.missing[..] else { panic!("{:?}", plan.missing) };
     assert_eq!(item, "app b");
@@ -209,7 +209,7 @@ fn objects_that_need_a_node_that_has_not_joined_are_reported() {
         .unwrap();
     let id = new.join("n2");
     assert_ne!(id, node);
-    let BalancerKind::Haproxy(haproxy) = &new.0.fleet.balancers["edge"].kind else { panic!("it is HAProxy") };
+    let BalancerKind::Haproxy(haproxy) = &new.0.fleet.balancers["edge"].kind else { panic!("not HAProxy") };
     assert_eq!(haproxy.node, Some(id));
 }
 
@@ -250,7 +250,7 @@ fn a_port_that_cannot_be_kept_is_reported() {
     assert_eq!(warnings(&new.restore(&old.0.fleet)), [moved]);
     assert_eq!(new.port("admin", LOCAL_NODE), 20_001);
 
-    // Members of version 0.2 do not know reservations.
+    // Members of version 0.2 do not support port reservations.
     let mut mixed = TestCluster::new();
     let member = Member { binary_version: "0.2.0".to_owned(), ..member("n2") };
     mixed.0.apply(Change::AddMember { member }).unwrap();

@@ -20,7 +20,7 @@ impl RestorePlanner<'_> {
         let current = self.fleet.trust.clone().unwrap_or_default();
         let (cluster, index) = (self.backup.cluster.id.to_string(), self.backup.index);
         let is_restored = current.predecessors.iter().any(|old| old.cluster == cluster && old.index >= index);
-        // In both cases a user who is absent was removed on purpose.
+        // In both cases a missing user was removed on purpose.
         if is_restored || self.keyring.is_same_cluster(saved) {
             return;
         }
@@ -53,7 +53,7 @@ impl RestorePlanner<'_> {
         users.retain(|name, user| {
             let conflicts = current.users.get(name).is_some_and(|other| !other.has_permissions_of(user));
             if conflicts {
-                let reason = "the cluster has a user of this name with other permissions, who is kept; the \
+                let reason = "the cluster has a user of this name with different permissions, who is kept; the \
                            credentials from the backup do not work";
                 self.warn(&format!("user {name}"), reason.to_owned());
             }

@@ -80,13 +80,17 @@ fn a_token_needs_a_key_from_the_set_and_an_allowed_algorithm() {
     let [s, t, u] = [b"s", b"t", b"u"].map(|secret| EncodingKey::from_secret(secret));
     let hs256 = |kid, key| token(Algorithm::HS256, kid, &valid_claims(), key);
     for (what, token, expected) in [
-        ("named", hs256(Some("b"), &t), Ok(())),
-        ("named wrong", hs256(Some("a"), &t), Err(JwtError::Signature)),
-        ("not named", hs256(None, &t), Ok(())),
-        ("not named, unknown", hs256(None, &u), Err(JwtError::Signature)),
-        ("unknown name", hs256(Some("c"), &s), Err(JwtError::UnknownKey)),
-        ("not allowed", token(Algorithm::HS512, Some("a"), &valid_claims(), &s), Err(JwtError::Algorithm)),
-        ("no token", "a.b".to_owned(), Err(JwtError::Malformed)),
+        ("matching kid", hs256(Some("b"), &t), Ok(())),
+        ("kid of another key", hs256(Some("a"), &t), Err(JwtError::Signature)),
+        ("no kid", hs256(None, &t), Ok(())),
+        ("no kid, unknown key", hs256(None, &u), Err(JwtError::Signature)),
+        ("unknown kid", hs256(Some("c"), &s), Err(JwtError::UnknownKey)),
+        (
+            "algorithm not allowed",
+            token(Algorithm::HS512, Some("a"), &valid_claims(), &s),
+            Err(JwtError::Algorithm),
+        ),
+        ("not a JWT", "a.b".to_owned(), Err(JwtError::Malformed)),
         ("too long", "a".repeat(TOKEN_BYTES_MAX + 1), Err(JwtError::Malformed)),
     ] {
         assert_eq!(verify_token(&token, &set, &config(), NOW), expected, "{what}");
@@ -149,22 +153,27 @@ fn a_key_is_selected_by_kid_or_among_the_keys_without_one() {
     let token_with_kid =
         |kid: Option<&str>| token(Algorithm::HS256, kid, &valid_claims(), &EncodingKey::from_secret(b"s"));
     for (what, set, kid, expected) in [
-        ("two of one name", vec![secret("a", b"t"), secret("a", b"s")], Some("a"), Ok(())),
-        ("none has a name", vec![without_kid(b"t"), without_kid(b"s")], Some("a"), Ok(())),
+        ("two keys with one kid", vec![secret("a", b"t"), secret("a", b"s")], Some("a"), Ok(())),
+        ("no key has a kid", vec![without_kid(b"t"), without_kid(b"s")], Some("a"), Ok(())),
         (
-            "its name is another's",
+            "kid of another key",
             vec![secret("a", b"t"), without_kid(b"s")],
             Some("a"),
             Err(JwtError::Signature),
         ),
         (
-            "a newer set may have it",
+            "a newer JWKS may have the kid",
             vec![secret("b", b"s"), without_kid(b"t")],
             Some("a"),
             Err(JwtError::UnknownKey),
         ),
-        ("neither has a name", vec![secret("b", b"t"), without_kid(b"s")], None, Ok(())),
-        ("behind many of another kind", [vec![other; 30], vec![without_kid(b"s")]].concat(), None, Ok(())),
+        ("neither token nor key has a kid", vec![secret("b", b"t"), without_kid(b"s")], None, Ok(())),
+        (
+            "after many keys of another type",
+            [vec![other; 30], vec![without_kid(b"s")]].concat(),
+            None,
+            Ok(()),
+        ),
     ] {
         assert_eq!(verify_token(&token_with_kid(kid), &keys(&set), &config(), NOW), expected, "{what}");
     }
@@ -179,7 +188,8 @@ fn unusable_keys_are_skipped_and_reported() {
         key[field] = value;
         key
     };
-    const UNKNOWN: &str = "key 1 `r`: its kind, curve or algorithm is not known, or a part of it is missing";
+    const UNKNOWN: &str =
+        "key 1 `r`: its kind, curve or algorithm is unknown, or a required parameter is missing";
     for (key, skipped) in [
         (rsa.clone(), None),
         (with("use", json!("sig")), None),
@@ -188,7 +198,7 @@ fn unusable_keys_are_skipped_and_reported() {
         (with("key_ops", json!(["encrypt"])), Some("key 1 `r`: it is not for signatures")),
         (
             with("alg", json!("RSA-OAEP")),
-            Some("key 1 `r`: its algorithm is not one of signatures with such a key"),
+            Some("key 1 `r`: its algorithm is not a signature algorithm for this key type"),
         ),
         (with("alg", json!("ES512")), Some(UNKNOWN)),
         (with("n", json!("short")), Some("key 1 `r`: it is shorter than 2048 bits")),
@@ -200,13 +210,13 @@ fn unusable_keys_are_skipped_and_reported() {
         assert_eq!(
             verify_token(&token_with_claims(&valid_claims()), &set, &config(), NOW),
             Ok(()),
-            "the others are used"
+            "the other keys are still used"
         );
     }
-    assert!(KeySet::parse(secret("a", b"s").to_string().as_bytes()).is_ok(), "one key that is no list");
+    assert!(KeySet::parse(secret("a", b"s").to_string().as_bytes()).is_ok(), "a single JWK is accepted");
     for (json, expected) in [
-        (r#"{"keys":"a secret"}"#, "not a set of keys (RFC 7517): there is no list `keys` in it"),
-        ("{\n a secret", "not a set of keys in JSON (RFC 7517): line 2, column 2"),
+        (r#"{"keys":"a secret"}"#, "invalid JWKS (RFC 7517): missing `keys` array"),
+        ("{\n a secret", "invalid JWKS (RFC 7517): JSON error at line 2, column 2"),
         (r#"{"keys":[]}"#, "no key in the set can be used: it is empty"),
         (r#"{"keys":["a secret"]}"#, "no key in the set can be used: key 1: its kind"),
     ] {
@@ -237,7 +247,7 @@ fn each_key_type_verifies_only_its_own_algorithms() {
         verify_token(&signed(Algorithm::ES256, "hs", &ec), &set, &config(), NOW),
         Err(JwtError::Signature)
     );
-    // A public key must not be usable as a secret to sign with (RFC 8725 §2.1).
+    // A public key must not be usable as an HMAC secret (RFC 8725 §2.1).
     let public = EncodingKey::from_secret(point);
     assert_eq!(
         verify_token(&signed(Algorithm::HS256, "ec", &public), &set, &config(), NOW),

@@ -1,4 +1,4 @@
-//! A connection to an endpoint that many requests share: whether it has room, and the task that moves its bytes.
+//! A multiplexed upstream HTTP/2 connection: its handle in the pool, and the task that performs its I/O.
 
 use std::{
     cell::RefCell,
@@ -34,62 +34,62 @@ use crate::{
     worker::{Worker, buffers::ReadBufferPool},
 };
 
-/// How long to wait for an endpoint to show that it speaks HTTP/2, where that is a guess.
+/// How long to wait for an endpoint's first bytes when it is not known to support HTTP/2.
 const DETECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long an endpoint may take nothing of any body before it gets no more requests on this connection. A shorter
-/// pause may only mean that it is busy.
+/// How long request bodies may be blocked without any progress before the connection gets no more requests. A shorter
+/// pause may only mean that the endpoint is busy.
 const STALL_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long a connection gets no requests after it has refused one. Servers of gRPC count a stream until their own code has
-/// let go of it, which is later than its last frame.
+/// How long a connection gets no requests after the endpoint has refused a stream. gRPC servers count a stream until
+/// its handler has finished, which is later than its last frame.
 const REFUSED_BACKOFF: Duration = Duration::from_millis(50);
-/// How long an endpoint may take to read the last bytes of a connection.
+/// How long an endpoint may take to read the last bytes and close its side of the connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many bytes the receive windows of one connection may grow by. Further responses keep their initial window.
 const WINDOW_GROWTH_MAX: u64 = 16 * GROWN_BYTES_MAX;
 
-/// The pool's hold on a connection. Once it is dropped, the connection ends with its last request.
+/// The pool's handle to an upstream HTTP/2 connection. Once it is dropped, the connection closes after its last request.
 pub(crate) struct ClientConn {
     state: Rc<RefCell<SharedState>>,
     /// Whether the connection has been used since [`ClientConn::is_idle`] was last called.
     is_used: bool,
-    /// When the connection was last seen in use, in milliseconds.
+    /// When the connection was last observed in use, in milliseconds.
     last_used_at: u64,
 }
 
-/// What the pool, the requests and the task of a connection share.
+/// State shared by the pool's handle, the requests and the connection task.
 pub(super) struct SharedState {
     pub(super) streams: ClientStreams,
     /// Whether the connection uses TLS.
     pub(super) is_secure: bool,
-    /// How many requests are under way, or about to be sent.
+    /// Number of requests that are in flight or about to be sent.
     active_requests: u32,
-    /// How many bodies wait because the endpoint takes no more of them.
+    /// Number of request bodies that are blocked by backpressure from the endpoint.
     blocked_bodies: usize,
-    /// Since when no waiting body has moved; `None`: one has just moved, or none waits.
+    /// Since when no blocked body has made progress; `None` if one just has, or if none is blocked.
     stalled_since: Option<Instant>,
-    /// When a request last found the connection fuller than its settings say.
+    /// When the endpoint last refused a stream below its advertised stream limit.
     refused_at: Option<Instant>,
-    /// Whether the endpoint speaks HTTP/2; `None`: it has not sent anything.
+    /// Whether the endpoint speaks HTTP/2; `None` until that is known.
     speaks_h2: Option<bool>,
-    /// The request that waits to know whether the endpoint speaks HTTP/2.
+    /// The waker of the request that waits to learn whether the endpoint speaks HTTP/2.
     detect_waker: Option<Waker>,
 }
 
-/// The task of a connection. Dropping it ends all requests.
+/// The task that drives an upstream HTTP/2 connection. Dropping it aborts all requests.
 struct ConnTask {
     state: Rc<RefCell<SharedState>>,
     io: Stream,
     read_buf: ReadBuffer,
     buffers: Rc<ReadBufferPool>,
-    /// Dropped once the endpoint has sent its settings, so that other requests stop waiting for the connection.
+    /// Dropped once the endpoint has sent its SETTINGS, so that other requests stop waiting for the connection.
     opening: Option<PendingConnect>,
-    /// Whether a write has failed. The endpoint may have answered before that, so reading goes on.
+    /// Whether a write has failed. Reading continues, because the endpoint may have responded before that.
     write_failed: bool,
     _active: UpstreamGuard,
 }
 
 impl ClientConn {
-    /// Begins HTTP/2 on a connection to an endpoint.
+    /// Starts HTTP/2 on a connection to an endpoint, and spawns the connection task.
     pub(crate) fn open(
         worker: &Worker,
         metrics: &Rc<AppMetrics>,
@@ -121,7 +121,7 @@ impl ClientConn {
         ClientConn { state, is_used: true, last_used_at: 0 }
     }
 
-    /// Whether the endpoint has answered in HTTP/1. An endpoint that says nothing may only be slow.
+    /// Waits briefly, and returns whether the endpoint has responded with HTTP/1. A silent endpoint is assumed to be slow.
     pub(crate) async fn peer_is_http1(&self) -> bool {
         let detected = poll_fn(|cx| {
             let mut state = self.state.borrow_mut();
@@ -131,13 +131,13 @@ impl ClientConn {
         timeout(DETECT_TIMEOUT, detected).await == Ok(false)
     }
 
-    /// Whether the connection is neither full nor stuck. Nobody is woken when that changes.
+    /// Whether the connection is neither full nor stalled. No task is woken when that changes.
     pub(crate) fn has_capacity(&self) -> bool {
         let SharedState { streams, active_requests, stalled_since, refused_at, speaks_h2, .. } =
             &*self.state.borrow();
-        // One request is sent before the endpoint has said how many it takes.
+        // Only one request is sent before the endpoint has advertised its stream limit.
         let max = if speaks_h2.is_some() { streams.mux.peer_streams_max.min(STREAMS_MAX) } else { 1 };
-        // Further bodies would wait together with those that are stuck (RFC 9113 §5.2.2).
+        // Further bodies would block together with the stalled ones (RFC 9113 §5.2.2).
         let is_stalled =
             streams.mux.is_backlogged() || stalled_since.is_some_and(|since| since.elapsed() > STALL_TIMEOUT);
         *active_requests < max
@@ -145,19 +145,19 @@ impl ClientConn {
             && refused_at.is_none_or(|since| since.elapsed() > REFUSED_BACKOFF)
     }
 
-    /// Begins a request, even if the connection is full.
+    /// Creates the handle for a new request, even if the connection is full.
     pub(crate) fn new_stream(&mut self) -> ClientStreamIo {
         self.is_used = true;
         self.state.borrow_mut().active_requests += 1;
         ClientStreamIo::new(Rc::clone(&self.state))
     }
 
-    /// Whether the connection takes further requests.
+    /// Whether the connection accepts further requests.
     pub(crate) fn is_open(&self) -> bool {
         !self.state.borrow().streams.is_closing
     }
 
-    /// Whether the connection has been unused for `timeout` milliseconds. Use is noticed only when this is called.
+    /// Whether the connection has been unused for `timeout` milliseconds. Use is detected only when this is called.
     pub(crate) fn is_idle(&mut self, now: u64, timeout: u64) -> bool {
         if std::mem::take(&mut self.is_used) || self.state.borrow().active_requests > 0 {
             self.last_used_at = now;
@@ -175,13 +175,14 @@ impl Drop for ClientConn {
 }
 
 impl SharedState {
-    /// Notes that a body has begun to wait for the endpoint.
+    /// Records that a request body has become blocked.
     pub(super) fn on_body_blocked(&mut self) {
         self.blocked_bodies += 1;
         self.stalled_since.get_or_insert_with(Instant::now);
     }
 
-    /// Notes that a body no longer waits. `has_moved`: some of it was sent; otherwise its sender has gone.
+    /// Records that a request body is no longer blocked. `made_progress` is true if some of it was sent, and false if
+    /// the request was dropped.
     pub(super) fn on_body_unblocked(&mut self, made_progress: bool) {
         self.blocked_bodies -= 1;
         if made_progress || self.blocked_bodies == 0 {
@@ -189,7 +190,7 @@ impl SharedState {
         }
     }
 
-    /// Counts a request as ended.
+    /// Records that a request has ended.
     pub(super) fn release(&mut self) {
         self.active_requests -= 1;
         self.wake_if_finished();
@@ -201,22 +202,22 @@ impl SharedState {
 
     fn wake_if_finished(&mut self) {
         if self.is_finished() {
-            // The task may be waiting for a write that the endpoint never takes.
+            // The task may be blocked on a write that never completes.
             self.streams.mux.end_poll(false);
             self.streams.mux.wake();
         }
     }
 
-    /// Notes whether the endpoint speaks HTTP/2, unless that is known.
+    /// Records whether the endpoint speaks HTTP/2, unless that is already known.
     fn set_speaks_h2(&mut self, speaks_h2: bool) {
         self.speaks_h2.get_or_insert(speaks_h2);
         self.detect_waker.take().into_iter().for_each(Waker::wake);
     }
 
-    /// Ends all requests.
+    /// Aborts all requests.
     fn abort_streams(&mut self) {
-        // A server that closes without reading the whole preface resets the connection. That may destroy its answer in
-        // HTTP/1 (RFC 9112 §9.6).
+        // A server that closes without reading the whole preface resets the connection, which may destroy its HTTP/1
+        // response (RFC 9112 §9.6).
         self.set_speaks_h2(false);
         self.streams.is_closing = true;
         self.streams.mux.abort_streams();
@@ -227,11 +228,11 @@ impl ConnTask {
     async fn run(mut self) {
         let reason = match poll_fn(|cx| self.poll(cx)).await {
             Ok(reason) => reason,
-            Err(error) => return tracing::debug!(%error, "HTTP/2 connection to an endpoint"),
+            Err(error) => return tracing::debug!(%error, "upstream HTTP/2 connection failed"),
         };
         if reason != Reason::NO_ERROR {
-            tracing::debug!(error = %reason, "HTTP/2 connection to an endpoint");
-            // Requests that have not left go over another connection, so they must never leave on this one.
+            tracing::debug!(error = %reason, "upstream HTTP/2 connection failed");
+            // Unsent requests are retried on another connection, so they must never be written to this one.
             if !self.state.borrow().streams.mux.unsent().is_empty() {
                 return;
             }
@@ -244,7 +245,7 @@ impl ConnTask {
         }
     }
 
-    /// Moves bytes both ways. Ready with the reason for which this side ends the connection.
+    /// Reads and writes frames. Ready with the GOAWAY error code when this side closes the connection.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Reason>> {
         self.state.borrow_mut().streams.mux.begin_poll(cx);
         while let Poll::Ready(n) = self.read_buf.poll_fill(cx, &self.buffers, &mut self.io)? {
@@ -262,10 +263,10 @@ impl ConnTask {
         if self.state.borrow().is_finished() { Poll::Ready(Ok(Reason::NO_ERROR)) } else { Poll::Pending }
     }
 
-    /// Takes all frames that have come whole.
+    /// Processes all complete frames in the read buffer.
     fn process_frames(&mut self) -> Result<(), H2Error> {
         let mut state = self.state.borrow_mut();
-        // An answer in HTTP/1 reads as a frame that is far too long.
+        // An HTTP/1 response parses as an oversized frame.
         while let Some((frame, length)) = Frame::parse(self.read_buf.bytes())? {
             state.streams.recv_frame(&frame)?;
             if frame.kind == SETTINGS && !frame.has_flag(ACK) {
@@ -289,14 +290,14 @@ impl ConnTask {
         if let Poll::Ready(Err(_)) = flushed {
             (self.write_failed, streams.is_closing) = (true, true);
             if *is_secure {
-                // TLS does not say how much of a write had left when it failed.
+                // TLS does not report how much of a failed write was sent, so assume that all of it was.
                 streams.mux.mark_written(streams.mux.unsent().len());
             }
         }
     }
 
-    /// Sends what is left, and discards input until the endpoint closes too. If the socket were closed before that, a
-    /// WINDOW_UPDATE of the endpoint would reset it and discard the end of an upload or a tunnel.
+    /// Flushes the remaining output, and discards input until the endpoint closes too. If the socket were closed
+    /// earlier, a WINDOW_UPDATE from the endpoint would reset it and discard the end of an upload or a tunnel.
     async fn close(&mut self) -> io::Result<()> {
         poll_fn(|cx| self.state.borrow_mut().streams.mux.poll_flush(cx, &mut self.io)).await?;
         poll_fn(|cx| Pin::new(&mut self.io).poll_shutdown(cx)).await?;

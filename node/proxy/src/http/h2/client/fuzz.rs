@@ -1,4 +1,4 @@
-//! Fuzz target for an HTTP/2 connection to a target.
+//! Fuzz target for the HTTP/2 client.
 
 use std::{
     collections::HashMap,
@@ -39,7 +39,7 @@ pub fn h2_client(data: &[u8]) {
 
 struct Client {
     streams: ClientStreams,
-    /// One head for all responses, so that each one finds the previous one there.
+    /// One head that is reused for all responses, to detect leftovers from the previous one.
     response: Head,
     /// How many interim and final responses each stream has read.
     heads_read: HashMap<u32, usize>,

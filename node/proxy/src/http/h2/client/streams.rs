@@ -1,7 +1,7 @@
-//! The requests on one connection to an endpoint, and what its frames mean to each of them. No I/O.
+//! The streams of one upstream HTTP/2 connection: matches received frames to requests. No I/O.
 //!
-//! The requests belong to many clients, so a mistake in one answer ends only that answer (RFC 9113 §5.4.2). A request
-//! without an answer learns whether the endpoint may have acted on it (§8.7).
+//! The requests belong to many clients, so an error in one response ends only that stream (RFC 9113 §5.4.2). For a
+//! request without a response, the error says whether the endpoint may have processed it (§8.7).
 
 use std::{
     collections::VecDeque,
@@ -26,46 +26,45 @@ use crate::{
     worker::buffers::{ObjectPool, WriteBufferPool},
 };
 
-/// Most requests on one connection at the same time, if the endpoint allows that many. Further requests get another
-/// connection.
+/// Maximum number of concurrent requests on one connection, if the endpoint allows that many. Further requests use
+/// another connection.
 pub(super) const STREAMS_MAX: u32 = 1000;
 /// The initial receive window of a response, in bytes.
 const STREAM_WINDOW_BYTES: u32 = 64 * 1024;
-/// The highest number of a stream. Later requests get another connection (RFC 9113 §5.1.1).
+/// The highest stream ID. Later requests use another connection (RFC 9113 §5.1.1).
 const STREAM_ID_MAX: u32 = u32::MAX >> 1;
-/// How many interim responses may wait to be read. More make the answer malformed.
+/// Maximum number of unread interim responses per request. More make the response malformed.
 const INTERIM_RESPONSES_MAX: usize = 32;
-/// How many PING and SETTINGS frames an endpoint may send while it reads nothing. More end the connection.
+/// Maximum number of PING and SETTINGS frames that an endpoint may send while it is not reading. More close the connection.
 const BACKLOGGED_FRAMES_MAX: u32 = 1000;
 
-/// All requests of a connection.
+/// The state of all requests on an upstream HTTP/2 connection.
 pub(super) struct ClientStreams {
     pub(super) mux: Mux,
     decoder: FrameDecoder,
-    /// The requests, each at the place of its stream in `mux`.
+    /// The requests, indexed by the slot of their stream in `mux`.
     requests: Vec<RequestState>,
     head_pool: Rc<ObjectPool<Head>>,
-    /// The number of the next stream.
     next_stream_id: u32,
-    /// How many PING and SETTINGS frames have come since the endpoint stopped reading.
+    /// Number of PING and SETTINGS frames received since the endpoint stopped reading.
     backlogged_frames: u32,
-    /// How many bytes of the connection came before the latest PING, and before the latest acknowledged one.
+    /// The connection offsets of the latest PING sent and of the latest PING acknowledged, in bytes.
     ping_offset: u64,
     acked_offset: u64,
-    /// Whether any request has had its answer.
+    /// Whether the endpoint has sent a final response on this connection.
     has_responded: bool,
     /// Whether the endpoint has sent GOAWAY with HTTP_1_1_REQUIRED.
     requires_http1: bool,
-    /// Whether a request has found the connection fuller than its settings say, since this was last reset.
+    /// Whether the endpoint has refused a stream below its advertised stream limit. Cleared by the connection task.
     pub(super) hit_stream_limit: bool,
-    /// Whether the connection takes no further requests.
+    /// Whether the connection accepts no further requests.
     pub(super) is_closing: bool,
 }
 
-/// One request, as far as the head of its response is concerned.
+/// The state of one request up to its response head.
 #[derive(Default)]
 struct RequestState {
-    /// How many bytes of the connection come before the request.
+    /// The connection offset at which the request starts, in bytes.
     offset: u64,
     is_head: bool,
     is_websocket: bool,
@@ -74,7 +73,7 @@ struct RequestState {
     response: ResponseState,
 }
 
-/// The head of a final response.
+/// The state of the final response head of a request.
 #[derive(Default)]
 enum ResponseState {
     #[default]
@@ -89,7 +88,7 @@ impl ClientStreams {
         let limits = Http2Limits {
             stream_window_bytes: STREAM_WINDOW_BYTES,
             connection_window_bytes: STREAMS_MAX * STREAM_WINDOW_BYTES,
-            // A head beyond this ends the connection, and one beyond `HEAD_BYTES_MAX` only its stream.
+            // A head above this size closes the connection; one above `HEAD_BYTES_MAX` resets only its stream.
             header_list_bytes: 1024 * 1024,
             header_table_bytes: 4 * 1024,
             ..Http2Limits::default()
@@ -110,7 +109,7 @@ impl ClientStreams {
         }
     }
 
-    /// Lays out the head of a request, and returns the place of its stream. `is_whole`: no body follows.
+    /// Opens a stream, queues the request head, and returns the stream's slot. `end_stream` means that no body follows.
     pub(super) fn send_request(
         &mut self,
         head: &Head,
@@ -171,8 +170,8 @@ impl ClientStreams {
         Poll::Ready(Ok(()))
     }
 
-    /// Ready once the endpoint has read the first `offset` bytes of the connection, or the stream at `place` was reset.
-    /// An acknowledged PING proves that. Streams share one PING at a time, because servers limit their rate.
+    /// Ready once the endpoint has read the first `offset` bytes of the connection, as proven by a PING ACK, or the
+    /// stream in `slot` was reset. Streams share one PING at a time, because servers rate limit PINGs.
     pub(super) fn poll_acked(&mut self, slot: usize, cx: &Context<'_>, offset: u64) -> Poll<()> {
         if self.acked_offset >= offset || self.mux.poll_reset(slot, cx).is_ready() {
             return Poll::Ready(());
@@ -184,13 +183,13 @@ impl ClientStreams {
         Poll::Pending
     }
 
-    /// Forgets a request. One that is not complete is cancelled.
+    /// Releases the stream of a request, and cancels it if it is incomplete.
     pub(super) fn release_stream(&mut self, slot: usize) {
         self.requests[slot] = RequestState::default();
         self.mux.release_stream(slot);
     }
 
-    /// Takes a frame of the endpoint. An error ends the connection.
+    /// Handles a frame from the endpoint. An error closes the connection.
     pub(super) fn recv_frame(&mut self, frame: &Frame<'_>) -> Result<(), H2Error> {
         if !is_valid_length(frame.kind, frame.flags, frame.payload.len()) {
             return Err(Reason::FRAME_SIZE_ERROR.into());
@@ -263,14 +262,14 @@ impl ClientStreams {
         matches!(self.requests[slot].response, ResponseState::Pending)
     }
 
-    /// Says why a stream gets no response, unless it has one.
+    /// Fails a request with `error`, unless its response head was already received.
     fn fail(&mut self, stream_id: u32, error: HeadError) {
         if let Some(slot) = self.mux.find(stream_id).filter(|slot| self.is_awaiting_response(*slot)) {
             self.requests[slot].response = ResponseState::Failed(error);
         }
     }
 
-    /// Resets a stream on which the endpoint has made a mistake, unless it has ended.
+    /// Resets a stream on which the endpoint has violated the protocol, unless it is already closed.
     fn reset_malformed(
         &mut self,
         stream_id: u32,
@@ -281,7 +280,7 @@ impl ClientStreams {
         self.mux.find(stream_id).map_or(Ok(()), |_| self.mux.handle_stream_error(stream_id, reason))
     }
 
-    /// Takes the head or the trailers of a response.
+    /// Handles a header block: the head or the trailers of a response.
     fn recv_headers(&mut self, block: &HeaderBlock<'_>) -> Result<(), H2Error> {
         let slot = match self.mux.find(block.stream_id) {
             None if self.mux.is_idle(block.stream_id) => return Err(Reason::PROTOCOL_ERROR.into()),
@@ -298,7 +297,7 @@ impl ClientStreams {
         result.or_else(|malformed| self.reset_malformed(block.stream_id, Reason::PROTOCOL_ERROR, malformed))
     }
 
-    /// Hands a head to its request. `is_whole`: the stream ends with it.
+    /// Passes an interim or final response head to its request.
     fn recv_response_head(
         &mut self,
         slot: usize,
@@ -312,7 +311,7 @@ impl ClientStreams {
                 self.mux.wake_stream(slot);
                 return Ok(());
             }
-            // That includes 101: HTTP/2 has no change of protocol (RFC 9113 §8.6).
+            // This includes 101, which HTTP/2 does not support (RFC 9113 §8.6).
             ..200 => return Err(MalformedHead::Syntax),
             204 | 304 => false,
             200..300 if request.is_websocket => false,

@@ -1,16 +1,16 @@
-//! WebSockets to endpoints that speak HTTP/2 alone (RFC 8441): one stream takes the place of a connection. Pure.
+//! WebSockets to HTTP/2-only endpoints (RFC 8441), where one stream replaces the connection. Pure.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 use crate::http::head::{Head, KnownHeader};
 
-/// What is put behind the key of a client before both are hashed (RFC 6455 §1.3).
+/// The GUID that is appended to `Sec-WebSocket-Key` before hashing (RFC 6455 §1.3).
 const WEBSOCKET_GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 const ACCEPT: &str = "sec-websocket-accept";
 
-/// What the client of a WebSocket wants to read in the answer; keys exist only in HTTP/1.1 (RFC 8441 §5). `None`: the
-/// request asks for something else.
+/// Computes `Sec-WebSocket-Accept` for a handshake request, because the key exists only in HTTP/1.1 (RFC 8441 §5).
+/// Returns `None` if the request is not a WebSocket handshake.
 pub(super) fn accept_key(request: &Head) -> Option<String> {
     let is_websocket =
         request.tokens(KnownHeader::Upgrade).any(|protocol| protocol.eq_ignore_ascii_case(b"websocket"));
@@ -21,7 +21,7 @@ pub(super) fn accept_key(request: &Head) -> Option<String> {
     Some(STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, &[key.value, WEBSOCKET_GUID].concat())))
 }
 
-/// Makes the answer that begins a WebSocket on a stream one that begins it on a connection.
+/// Converts the 2xx response to an extended CONNECT into an HTTP/1.1 `101 Switching Protocols`.
 pub(super) fn convert_to_upgrade(response: &mut Head, accept: &str) {
     response.set_status(101);
     response.retain(|header| header.kind != KnownHeader::ContentLength && header.name != ACCEPT.as_bytes());

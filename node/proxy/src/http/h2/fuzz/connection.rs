@@ -1,11 +1,11 @@
-//! Runs a whole HTTP/2 connection without I/O, in either role: the input interleaves frames of the [`RemotePeer`], partial
-//! writes to the socket, and steps of the tasks that serve the streams.
+//! Runs a whole HTTP/2 connection without I/O, as server or client. The input interleaves frames from the
+//! [`RemotePeer`], partial writes to the socket, and steps of the tasks that serve the streams.
 //!
-//! Beyond what the remote checks in each frame, these must hold:
-//! - A stream reads exactly the headers and body that were sent on it, and an end only if the body is complete.
-//! - A conforming remote never gets a connection error.
-//! - Once the remote ends its streams and opens its windows, every task is woken and finishes, no stream is left,
-//!   and the memory of grown windows is back in the budget.
+//! In addition to the checks that the remote peer makes on each frame, these invariants must hold:
+//! - A stream reads exactly the headers and body that were sent on it, and EOF only if the body is complete.
+//! - A conforming remote peer never gets a connection error.
+//! - Once the remote peer ends its streams and opens its windows, every task is woken and finishes, no stream is left,
+//!   and the memory of grown windows is returned to the budget.
 //! - After that, a new request transfers more than an initial window in each direction.
 
 use std::{
@@ -33,9 +33,9 @@ use super::{
 };
 use crate::{fuzz::Choices, worker::window_budget::WindowBudget};
 
-/// Most steps of one input. This keeps a conforming remote below the limits on closed streams.
+/// Maximum number of steps per input. This keeps a conforming remote peer below the limits on closed streams.
 const STEPS_MAX: usize = 200;
-/// Length of the bodies of the last request, in bytes.
+/// Length of the request and response bodies of the final check, in bytes.
 const PROBE_BYTES: usize = 100_000;
 
 /// The proxy's end of the connection, as a server or as a client.
@@ -47,13 +47,13 @@ pub(in super::super) trait LocalPeer {
     fn receive(&mut self, frame: &Frame<'_>, remote: &RemotePeer) -> Result<Option<usize>, H2Error>;
     /// Sends a request, and returns the slot of its stream. A server sends none.
     fn open(&mut self, stream_id: u32, choices: &mut Choices<'_>) -> Option<usize>;
-    /// Sends or receives the response headers. `false`: the stream carries no more than that.
+    /// Sends or receives the response headers. Returns `false` if the task has nothing more to do on the stream.
     fn poll_response(&mut self, task: &Task, remote: &RemotePeer, choices: &mut Choices<'_>) -> Poll<bool>;
-    /// Gives up a stream, whether it is complete or not.
+    /// Releases a stream, whether or not it is complete.
     fn close(&mut self, slot: usize);
 }
 
-/// Returns the header lines that mark a message of the proxy, sometimes too long for one frame.
+/// Returns header lines that identify the stream of a message from the proxy. They are sometimes too long for one frame.
 pub(in super::super) fn header_lines(stream_id: u32, choices: &mut Choices<'_>) -> String {
     let filler = "x".repeat(choices.pick(&[3, 3, 3, 3, 3, 300, 300, 20_000]));
     format!("X-Stream: {stream_id}\r\nX-Filler: {filler}\r\n")
@@ -74,9 +74,9 @@ pub(in super::super) struct Task {
     pub(in super::super) waker: Waker,
     woken: Arc<WakeFlag>,
     has_response: bool,
-    /// How many bytes of the remote's body were read; `None` after its end.
+    /// Number of bytes read from the remote peer's body; `None` after its end.
     read: Option<usize>,
-    /// The part of the own body that is not sent yet; `None` after its end.
+    /// The unsent part of the local body; `None` after its end.
     unsent: Option<&'static [u8]>,
     trailers: Vec<u8>,
 }
@@ -90,7 +90,7 @@ impl Task {
         Task { stream_id, slot, waker, woken, has_response: false, read: Some(0), unsent, trailers }
     }
 
-    /// Reads once. `false`: the stream has failed.
+    /// Reads once. Returns `false` if the stream has failed.
     fn poll_read(&mut self, mux: &mut Mux, remote: &RemotePeer, buffer: &mut [u8]) -> Poll<bool> {
         let Some(offset) = self.read else { return Poll::Pending };
         let mut buffer = ReadBuf::new(buffer);
@@ -102,12 +102,12 @@ impl Task {
         self.read = (!read.is_empty()).then_some(offset + read.len());
         assert!(
             self.read.is_some() || sent.has_ended && offset == sent.body.len(),
-            "a truncated body looks whole"
+            "a truncated body is reported as complete"
         );
         Poll::Ready(true)
     }
 
-    /// Writes once, at most `max` bytes. `false`: the stream has failed.
+    /// Writes once, at most `max` bytes. Returns `false` if the stream has failed.
     fn poll_write(&mut self, mux: &mut Mux, max: usize) -> Poll<bool> {
         let Some(unsent) = self.unsent else { return Poll::Pending };
         let end = (unsent.len() <= max).then_some(&self.trailers[..]);
@@ -121,24 +121,27 @@ impl Task {
     }
 }
 
-/// The proxy has ended the connection.
+/// The proxy has closed the connection.
 struct Closed;
 
 struct Connection<L> {
     local: L,
     remote: RemotePeer,
     tasks: Vec<Task>,
-    /// How many bytes of the proxy's output the remote has seen. It sees them before they leave the send buffer.
+    /// Number of output bytes that the remote peer has checked. It checks them before they leave the write buffer.
     checked: u64,
     buffer: Vec<u8>,
-    /// Holds the paused clock by which windows grow and shrink.
+    /// Provides the paused clock that drives window resizing.
     runtime: Runtime,
 }
 
 /// Runs the connection that `choices` describes.
 pub(in super::super) fn run<L: LocalPeer>(new: impl FnOnce() -> L, mut choices: Choices<'_>) {
-    let runtime =
-        Builder::new_current_thread().enable_time().start_paused(true).build().expect("it has no I/O");
+    let runtime = Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .expect("the runtime has no I/O driver");
     let handle = runtime.handle().clone();
     let _clock = handle.enter();
     let budget_bytes = choices.pick(&[1 << 20, 0, 10_000]);
@@ -205,7 +208,7 @@ impl<L: LocalPeer> Connection<L> {
         self.check_output();
     }
 
-    /// Hands frames of the remote to the proxy.
+    /// Delivers frames from the remote peer to the proxy.
     fn deliver(&mut self, mut bytes: &[u8], choices: &mut Choices<'_>) -> Result<(), Closed> {
         while let Some((frame, length)) = Frame::parse(bytes).expect("generated frames are not too long") {
             bytes = &bytes[length..];
@@ -229,12 +232,13 @@ impl<L: LocalPeer> Connection<L> {
 
     fn check_output(&mut self) {
         let mux = self.local.mux();
-        let seen = usize::try_from(self.checked - mux.written()).expect("less than the send buffer");
+        let seen =
+            usize::try_from(self.checked - mux.written()).expect("the offset is within the write buffer");
         self.remote.receive(&mux.unsent()[seen..]);
         self.checked = mux.written() + mux.unsent().len() as u64;
     }
 
-    /// Lets the socket take at most `max` bytes.
+    /// Simulates a socket write of at most `max` bytes.
     fn flush(&mut self, max: usize) {
         self.check_output();
         let mut mux = self.local.mux();
@@ -244,7 +248,7 @@ impl<L: LocalPeer> Connection<L> {
         }
     }
 
-    /// Lets a task do one thing in each direction. Returns whether it can do more; a finished task is removed.
+    /// Polls a task once in each direction. Returns whether it can make more progress; a finished task is removed.
     fn poll_task(&mut self, index: usize, max: usize, choices: &mut Choices<'_>) -> bool {
         let Connection { local, remote, tasks, buffer, .. } = self;
         let (task, mut results) = (&mut tasks[index], [Poll::Pending; 3]);

@@ -19,7 +19,7 @@ use crate::{
     http::head::{Head, builder::HeadBuilder},
 };
 
-/// Takes a frame of any size off the front of `bytes`, without the real decoder (RFC 9113 §4.1).
+/// Splits a frame of any size off the start of `bytes`, without using the real decoder (RFC 9113 §4.1).
 pub(super) fn split_frame<'a>(bytes: &mut &'a [u8]) -> Option<Frame<'a>> {
     let ([a, b, c, kind, flags, d, e, f, g], rest) = bytes.split_first_chunk()?;
     let (payload, rest) = rest.split_at_checked(u32::from_be_bytes([0, *a, *b, *c]) as usize)?;
@@ -92,7 +92,7 @@ fn parts(frame: Frame<'_>) -> (u8, u8, u32, &[u8]) {
     (frame.kind, frame.flags, frame.stream_id, frame.payload)
 }
 
-/// Takes a frame off the front of `bytes` with both decoders, and checks that they agree.
+/// Splits a frame off the start of `bytes` with both decoders, and checks that they agree.
 fn next_frame<'a>(bytes: &mut &'a [u8]) -> Option<Frame<'a>> {
     let all = *bytes;
     let is_too_long = all.len() >= 9 && all[..3] > [0, 0x40, 0][..];
@@ -114,7 +114,7 @@ fn next_frame<'a>(bytes: &mut &'a [u8]) -> Option<Frame<'a>> {
 /// Compares the HPACK decoder with the reference decoder on a series of header blocks, while the table size changes.
 /// Each header list is also parsed as a request into the same [`Head`], and sent through our encoder.
 ///
-/// The input is a series of blocks, each behind one byte for the table size and two for its length.
+/// The input is a series of blocks, each preceded by one byte for the table size and two bytes for its length.
 pub fn hpack(data: &[u8]) {
     let mut choices = Choices(data);
     let (mut decoder, mut expected) = (Decoder::new(4096), Hpack::new(&STATIC_TABLE));
@@ -140,7 +140,7 @@ pub fn hpack(data: &[u8]) {
         if builder.finish(false).is_ok() {
             reference::check_request(&head, &headers);
         }
-        // These must not find spans of the previous request, even if this one is malformed.
+        // The accessors must not use spans of the previous request, even if this request is malformed.
         assert!(head.method().len() + head.path_and_query().len() <= head.len());
 
         headers.retain(|header: &Header| is_valid(header) && header.1.trim_ascii() == header.1);

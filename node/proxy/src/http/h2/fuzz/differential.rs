@@ -29,14 +29,14 @@ use crate::{
     http::head::{Head, escape_target},
 };
 
-/// Most requests of one input. Their bodies fit into the initial connection window.
+/// Maximum number of requests per input. Their bodies fit into the initial connection window.
 const REQUESTS_MAX: usize = 40;
 
 /// Sends a series of requests, with generated or arbitrary header blocks, to both servers.
 ///
-/// - A request that we accept is accepted by `h2` with the same method, path, headers and body, except where
-///   [`is_known_difference`] says why not. We may reject more than `h2`, but only as a stream error.
-/// - Each such request, encoded again as for a target, is the same for a second `h2` server.
+/// - A request that we accept is accepted by `h2` with the same method, path, headers and body, except for the cases in
+///   [`is_known_difference`]. We may reject more than `h2`, but only with a stream error.
+/// - Each such request, re-encoded as for a target, is decoded identically by a second `h2` server.
 pub fn h2_differential(data: &[u8]) {
     let mut choices = Choices(data);
     let (mut ours, mut theirs, mut client) =
@@ -52,7 +52,7 @@ pub fn h2_differential(data: &[u8]) {
         let body = choices.bytes(length);
         let frames = request_frames(stream_id, &block, body, &mut choices);
         let (sent, expected) = (client.decode(&block), theirs.recv_request(&frames));
-        // `h2` takes an empty name for an incomplete header, and its table is wrong from then on.
+        // `h2` treats an empty name as an incomplete header, and its dynamic table is wrong from then on.
         if sent.iter().flatten().any(|(name, _)| name.is_empty()) {
             return;
         }
@@ -115,7 +115,7 @@ fn request_frames(stream_id: u32, block: &[u8], body: &[u8], choices: &mut Choic
     [header_frames(stream_id, block, body.is_empty(), choices), data].concat()
 }
 
-/// Hands the frames of one request to our server. Returns the slot of its stream if its headers are valid.
+/// Delivers the frames of one request to our server. Returns the slot of its stream if its headers are valid.
 fn recv_frames(server: &mut Server, mut frames: &[u8]) -> Result<Option<usize>, H2Error> {
     let mut slot = None;
     while let Some(frame) = split_frame(&mut frames) {
@@ -124,7 +124,7 @@ fn recv_frames(server: &mut Server, mut frames: &[u8]) -> Result<Option<usize>, 
     Ok(slot)
 }
 
-/// Reads a body that has arrived completely. `None`: the stream was reset.
+/// Reads a completely received body. Returns `None` if the stream was reset.
 fn read_body(server: &mut Server, slot: usize) -> Option<Vec<u8>> {
     let mut memory = [0; 256];
     let mut body = ReadBuf::new(&mut memory);
@@ -132,7 +132,7 @@ fn read_body(server: &mut Server, slot: usize) -> Option<Vec<u8>> {
     matches!(read, Poll::Ready(Ok(()))).then(|| body.filled().to_vec())
 }
 
-/// Returns the header list of a request as `h2` has understood it.
+/// Returns the header list of a request as `h2` has parsed it.
 fn header_list(parts: &request::Parts) -> Vec<Header> {
     let (path, authority) = (parts.uri.path_and_query(), parts.uri.authority());
     let pseudo = [
@@ -164,7 +164,7 @@ fn forward(head: &Head, stream_id: u32, body: &[u8], encoder: &mut Encoder, targ
     assert_eq!((sorted(header_list(&parts)), &found[..]), (sorted(headers), body));
 }
 
-/// A server of the `h2` crate on a connection in memory.
+/// A server from the `h2` crate on an in-memory connection.
 struct ReferenceServer {
     connection: server::Connection<DuplexStream, Bytes>,
     client: DuplexStream,

@@ -24,7 +24,8 @@ pub(in super::super) const BODY_BYTES_MAX: usize = 300_000;
 const INITIAL_WINDOW: i64 = 65_535;
 const WINDOW_MAX: i64 = 0x7fff_ffff;
 
-/// Returns the body of a stream. It differs between streams, so bytes on the wrong stream or at the wrong offset show.
+/// Returns the body of a stream. It differs between streams, so that bytes on the wrong stream or at the wrong offset
+/// are detected.
 pub(in super::super) fn body(stream_id: u32) -> &'static [u8] {
     static PATTERN: LazyLock<Vec<u8>> =
         LazyLock::new(|| (0..251).cycle().take(BODY_BYTES_MAX + 251).collect());
@@ -45,12 +46,12 @@ pub(in super::super) struct StreamHalf {
 /// Everything that one side has sent.
 pub(in super::super) struct Sender {
     pub(in super::super) streams: BTreeMap<u32, StreamHalf>,
-    /// How many bytes this side may send on the connection, and on a new stream.
+    /// The connection-level send window of this side, and the initial send window of its streams, in bytes.
     pub(in super::super) window: i64,
     initial_window: i64,
     frame_bytes_max: usize,
     hpack: Hpack,
-    /// The stream, END_STREAM flag and bytes of a header block whose last frame has not been sent.
+    /// The stream ID, END_STREAM flag and bytes of a header block whose last frame has not been sent.
     unfinished: Option<(u32, bool, Vec<u8>)>,
 }
 
@@ -93,7 +94,7 @@ impl Sender {
                     stream.has_ended |= end_stream;
                 }
             }
-            // A reset of a stream that was never opened has no effect on a later stream of that number.
+            // A reset of a stream that was never opened has no effect on a later stream with that ID.
             RST_STREAM
                 if self.streams.contains_key(&frame.stream_id)
                     || receiver.streams.contains_key(&frame.stream_id) =>
@@ -149,7 +150,7 @@ impl RemotePeer {
         }
     }
 
-    /// Records a frame on its way to the proxy.
+    /// Records a frame that is sent to the proxy.
     pub(super) fn send(&mut self, frame: &Frame<'_>) {
         self.is_conforming &= self.sent.record(frame, &mut self.received).is_some();
         self.has_sent_goaway |= frame.kind == GOAWAY;
@@ -158,7 +159,7 @@ impl RemotePeer {
         }
     }
 
-    /// Checks and records frames of the proxy.
+    /// Checks and records frames from the proxy.
     pub(super) fn receive(&mut self, mut bytes: &[u8]) {
         while let Some(frame) = split_frame(&mut bytes) {
             self.check(&frame);

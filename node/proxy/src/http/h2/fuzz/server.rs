@@ -1,4 +1,4 @@
-//! Fuzz target for an HTTP/2 connection of a client.
+//! Fuzz target for the HTTP/2 server.
 
 use std::{cell::RefCell, collections::HashMap, ops::DerefMut, rc::Rc, task::Poll};
 
@@ -34,7 +34,7 @@ pub fn h2_server(data: &[u8]) {
     run(|| Server::new(limits), choices);
 }
 
-/// The parts of a client's connection that do no I/O, put together as `Session` does.
+/// The I/O-free parts of a server connection, assembled as in `Session`.
 pub(super) struct Server {
     receiver: RequestReceiver,
     mux: Rc<RefCell<Mux>>,
@@ -105,7 +105,7 @@ impl LocalPeer for Server {
         let mut text =
             format!("HTTP/1.1 200 OK\r\n{}\r\n", header_lines(task.stream_id, choices)).into_bytes();
         if choices.one_in(4) {
-            // A response of the proxy itself, whose body is sent after its task has ended.
+            // A locally generated response, whose body is sent after its task has ended.
             text.extend_from_slice(&body(task.stream_id)[..choices.pick(&[0, 10, 70_000])]);
             let _reset = io.send_raw_response(&text);
             return Poll::Ready(false);

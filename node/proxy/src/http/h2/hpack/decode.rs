@@ -1,26 +1,26 @@
-//! Reads lists of fields.
+//! The HPACK decoder.
 
 use std::ops::Range;
 
 use super::{DEFAULT_TABLE_BYTES, DynamicTable, Entry};
 use crate::http::{h2::mux::RETAINED_BYTES_MAX, huffman, prefix_int};
 
-/// The compression is wrong, so nothing that follows on the connection can be believed.
+/// A header block is invalid. This is a COMPRESSION_ERROR, because the dynamic table is no longer reliable.
 #[derive(Debug, PartialEq, Eq)]
 pub(in super::super) struct DecodeError;
 
 pub(in super::super) struct Decoder {
     table: DynamicTable,
-    /// The largest table that the peer may use, in bytes.
+    /// The maximum dynamic table size that the peer may use, in bytes.
     max_table_size: usize,
-    /// Room for strings in Huffman code.
+    /// Scratch buffer for Huffman-decoded strings.
     huffman_buf: Vec<u8>,
 }
 
-/// Where a string is.
+/// The location of a decoded string literal.
 enum StringLiteral<'a> {
     Raw(&'a [u8]),
-    /// The string was in Huffman code, and is now in [`Decoder::huffman_buf`].
+    /// The string was Huffman-encoded, and its decoded bytes are in [`Decoder::huffman_buf`].
     Huffman(Range<usize>),
 }
 
@@ -37,7 +37,8 @@ impl<'a> StringLiteral<'a> {
 }
 
 impl Decoder {
-    /// `limit`: the table that the peer is offered. It may use one of the usual size before it has heard of that.
+    /// Creates a decoder. `limit` is the advertised table size; the peer may use the default size until it acknowledges
+    /// that setting.
     pub(in super::super) fn new(limit: usize) -> Decoder {
         Decoder {
             table: DynamicTable::new(),
@@ -46,18 +47,18 @@ impl Decoder {
         }
     }
 
-    /// Sets the largest table that the peer may use, because it has heard of it.
+    /// Sets the maximum table size that the peer may use, once it has acknowledged the setting.
     pub(in super::super) fn set_max_table_size(&mut self, limit: usize) {
         self.max_table_size = limit;
     }
 
-    /// Reads all fields of a list, and hands them over one by one.
+    /// Decodes a header block, and calls `on_header` for each header.
     pub(in super::super) fn decode(
         &mut self,
         mut block: &[u8],
         mut on_header: impl FnMut(&[u8], &[u8]),
     ) -> Result<(), DecodeError> {
-        // RFC 7541 §4.2: the size of the table changes only at the beginning of a list.
+        // RFC 7541 §4.2: a dynamic table size update is allowed only at the start of a block.
         let mut may_resize = true;
         while let Some(first) = block.first().copied() {
             if first >> 5 == 1 {
@@ -104,7 +105,7 @@ fn decode_int(block: &mut &[u8], bits: u32) -> Result<usize, DecodeError> {
     prefix_int::decode(block, bits).and_then(|number| usize::try_from(number).ok()).ok_or(DecodeError)
 }
 
-/// Reads a string (RFC 7541 §5.2).
+/// Decodes a string literal (RFC 7541 §5.2).
 fn decode_string<'a>(
     block: &mut &'a [u8],
     huffman_buf: &mut Vec<u8>,
@@ -127,7 +128,7 @@ mod tests {
 
     use super::*;
 
-    /// Reads a list of fields as lines, and returns the size of the table behind it.
+    /// Decodes a header block to text, and returns that with the resulting table size.
     fn read(decoder: &mut Decoder, block: &[u8]) -> Result<(String, usize), DecodeError> {
         let mut lines = String::new();
         decoder.decode(block, |name, value| {
@@ -136,7 +137,7 @@ mod tests {
         Ok((lines, decoder.table.size))
     }
 
-    /// From RFC 7541 appendix C.4 and C.6: requests and responses in a row, in Huffman code.
+    /// From RFC 7541 appendix C.4 and C.6: consecutive requests and responses with Huffman coding.
     #[test]
     fn the_rfc_examples_decode_correctly() {
         let mut decoder = Decoder::new(DEFAULT_TABLE_BYTES);
@@ -167,7 +168,7 @@ mod tests {
         let rest =
             "cache-control=private date=Mon, 21 Oct 2013 20:13:21 GMT location=https://www.example.com ";
         assert_eq!(read(&mut small, first), Ok((format!(":status=302 {rest}"), 222)));
-        // The oldest entry makes room for another status.
+        // The oldest entry is evicted for the new status.
         assert_eq!(
             read(&mut small, b"\x48\x83\x64\x0e\xff\xc1\xc0\xbf"),
             Ok((format!(":status=307 {rest}"), 222))
@@ -189,9 +190,9 @@ mod tests {
             assert_eq!(Decoder::new(100).decode(block, |_, _| ()), Err(DecodeError), "{block:x?}");
         }
         let mut decoder = Decoder::new(100);
-        assert_eq!(decoder.decode(b"\x3f\xe1\x1f", |_, _| ()), Ok(()), "it has not heard of the limit");
+        assert_eq!(decoder.decode(b"\x3f\xe1\x1f", |_, _| ()), Ok(()), "the limit is not acknowledged yet");
         decoder.set_max_table_size(100);
-        assert_eq!(decoder.decode(b"\x3f\x46", |_, _| ()), Err(DecodeError), "a byte too many");
+        assert_eq!(decoder.decode(b"\x3f\x46", |_, _| ()), Err(DecodeError), "one byte over the limit");
         assert_eq!(decoder.decode(b"\x3f\x45", |_, _| ()), Ok(()));
     }
 

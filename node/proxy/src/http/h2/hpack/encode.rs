@@ -1,7 +1,7 @@
-//! Writes lists of fields.
+//! The HPACK encoder.
 //!
-//! A field is added to the table when it comes for the second time. Values that are new each time, such as lengths, thus
-//! never push out the ones that stay.
+//! A header is inserted into the dynamic table the second time it is sent. Values that change every time, such as
+//! lengths, therefore never evict stable ones.
 
 use super::{DEFAULT_TABLE_BYTES, DynamicTable, ENTRY_OVERHEAD_BYTES, Entry, STATIC_TABLE};
 use crate::http::{
@@ -12,22 +12,22 @@ use crate::http::{
     prefix_int,
 };
 
-/// How many fields are remembered.
+/// Number of recently sent headers that are tracked to detect repetition.
 const CACHE_SLOTS: usize = 64;
-/// Longest value that is worth a place in the table, in bytes.
+/// Maximum length of a value that is inserted into the dynamic table, in bytes.
 const VALUE_BYTES_MAX: usize = 512;
 
 pub(in super::super) struct Encoder {
     table: DynamicTable,
-    /// How many fields were ever added.
+    /// Total number of insertions into the dynamic table.
     insert_count: u32,
-    /// Fields that came lately, each at a place that follows from its hash.
+    /// Recently sent headers, each in a slot chosen by its hash.
     cache: Box<[CacheEntry; CACHE_SLOTS]>,
-    /// The smallest table since the peer last heard of its size, if that has changed.
+    /// The smallest table size since the last size update was sent; `None` if the size has not changed.
     pending_min_size: Option<usize>,
 }
 
-/// What a request says in HTTP/2 beside its head.
+/// The inputs for the pseudo-headers of a request that are not part of its head.
 #[derive(Clone, Copy)]
 pub(in super::super) struct PseudoOptions {
     pub(in super::super) is_secure: bool,
@@ -36,11 +36,11 @@ pub(in super::super) struct PseudoOptions {
 
 #[derive(Clone, Copy, Default)]
 struct CacheEntry {
-    /// The part of the hash that does not follow from the place.
+    /// The bits of the hash that are not used to choose the slot.
     fingerprint: u32,
-    /// How many fields had been added when this one was; 0 = it is not in the table.
+    /// The insert count right after this header was inserted; 0 if it is not in the table.
     inserted_at: u32,
-    /// Whether the field has come again since another one wanted its place.
+    /// Whether the header was sent again since another header last hashed to its slot.
     is_referenced: bool,
 }
 
@@ -54,7 +54,7 @@ impl Encoder {
         }
     }
 
-    /// Sets the largest table that the peer keeps, in bytes. A larger one than usual is not used.
+    /// Applies the peer's SETTINGS_HEADER_TABLE_SIZE, in bytes. The table never grows beyond the default size.
     pub(in super::super) fn set_max_table_size(&mut self, max: usize) {
         let max = max.min(DEFAULT_TABLE_BYTES);
         if max != self.table.max {
@@ -63,18 +63,18 @@ impl Encoder {
         }
     }
 
-    /// Appends the list of fields of a response. Fields about a connection of HTTP/1.1 are left out.
+    /// Appends the header block of a response. Connection-specific headers are omitted.
     pub(in super::super) fn encode_response(&mut self, head: &Head, out: &mut Vec<u8>) {
         self.encode_status(head.status(), out);
         for header in head.iter().filter(|header| !header.kind.is_connection_specific()) {
-            // A length is hardly ever the same, and what a cookie says must not be found out by asking (RFC 7541 §7.1).
+            // A length rarely repeats, and cookies must not be exposed to probing of the table (RFC 7541 §7.1).
             let may_index =
                 header.kind != KnownHeader::ContentLength && !header.name.eq_ignore_ascii_case(b"set-cookie");
             self.encode_header(header.name, header.value, may_index, out);
         }
     }
 
-    /// Appends the list of fields of a request. A WebSocket is asked for as RFC 8441 §4 says.
+    /// Appends the header block of a request. A WebSocket handshake becomes an extended CONNECT (RFC 8441 §4).
     pub(in super::super) fn encode_request(
         &mut self,
         head: &Head,
@@ -92,10 +92,10 @@ impl Encoder {
             method => self.encode_header(b":method", method, true, out),
         }
         out.push(if options.is_secure { 0x87 } else { 0x86 });
-        // A request in HTTP/1.0 may have no host.
+        // An HTTP/1.0 request may have no host.
         let host = head.get(KnownHeader::Host).filter(|host| !host.is_empty());
         self.encode_header(b":authority", host.unwrap_or(b"localhost"), true, out);
-        // Clients share the table, and must not find out each other's secrets by it (RFC 7541 §7.1).
+        // Clients share the table, and must not be able to probe it for each other's secrets (RFC 7541 §7.1).
         let path = escape_target(head.path_and_query());
         self.encode_header(b":path", path.as_bytes(), !path.contains('?'), out);
         for header in head.iter() {
@@ -114,7 +114,7 @@ impl Encoder {
         }
     }
 
-    /// Begins a list with a status.
+    /// Starts a header block with `:status`.
     pub(in super::super) fn encode_status(&mut self, status: u16, out: &mut Vec<u8>) {
         self.encode_size_update(out);
         let entry = match status {
@@ -133,7 +133,7 @@ impl Encoder {
         out.push(0x80 | entry);
     }
 
-    /// Appends the list of trailers, which come as field lines.
+    /// Appends the header block for trailers, which are given as HTTP/1.1 header lines.
     pub(in super::super) fn encode_trailers(&mut self, lines: &[u8], out: &mut Vec<u8>) {
         self.encode_size_update(out);
         for (name, value) in parse_lines(lines) {
@@ -141,7 +141,7 @@ impl Encoder {
         }
     }
 
-    /// Tells the peer about another size of the table (RFC 7541 §4.2).
+    /// Appends a dynamic table size update if the size has changed (RFC 7541 §4.2).
     fn encode_size_update(&mut self, out: &mut Vec<u8>) {
         if let Some(smallest) = self.pending_min_size.take() {
             if smallest < self.table.max {
@@ -151,7 +151,7 @@ impl Encoder {
         }
     }
 
-    /// Appends a field. Its name goes in lower case. `is_lasting`: the field may come again as it is.
+    /// Appends a header with its name in lower case. `may_index` allows inserting it into the dynamic table.
     fn encode_header(&mut self, name: &[u8], value: &[u8], may_index: bool, out: &mut Vec<u8>) {
         let mut scratch = [0; 64];
         let name = lowercase_name(name, &mut scratch);
@@ -201,7 +201,7 @@ impl Encoder {
     }
 }
 
-/// The place of a field among the known ones, and its mark there.
+/// Returns the cache slot and the fingerprint of a header.
 fn cache_key(name: &[u8], value: &[u8]) -> (usize, u32) {
     let hash = hash_bytes(hash_bytes(value.len() as u64, name), value);
     let [a, b, c, d, slot, ..] = hash.to_be_bytes();
@@ -215,7 +215,7 @@ fn hash_bytes(hash: u64, bytes: &[u8]) -> u64 {
     mix(hash, rest.iter().fold(1, |rest, byte| rest << 8 | u64::from(*byte)))
 }
 
-/// The number of a fixed entry with this name, for the usual names.
+/// Returns the static table index of a common header name.
 fn static_name_index(name: &[u8]) -> Option<u8> {
     Some(match name {
         b":authority" => 1,

@@ -1,11 +1,11 @@
-//! The messages of the peer: how they arrive, how they are read, and how much more it may send.
+//! The receive side of a connection: buffering and reading of bodies, and inbound flow control.
 //!
-//! The window of a stream reopens as its body is read, and bounds the memory. The window of the connection reopens as
-//! data arrives, so streams that are not being read cannot block the others (RFC 9113 §5.2).
+//! A stream window reopens as the body is read, which bounds memory use. The connection window reopens as data arrives,
+//! so streams that are not being read cannot block the others (RFC 9113 §5.2).
 //!
-//! A client that has its whole response may close the socket as soon as it has written its upload. A WINDOW_UPDATE that
-//! it has not read by then makes its kernel reset the connection and discard the unsent end of the upload. So after
-//! an early response, a client only gets the updates without which it cannot finish.
+//! A client that has its whole response may close the socket as soon as it has written its upload. An unread
+//! WINDOW_UPDATE then makes its kernel reset the connection and discard the unsent end of the upload. So after an early
+//! response, a client gets only the window updates that it needs to finish.
 
 use std::{
     io,
@@ -21,11 +21,11 @@ use crate::http::h2::{
     window::{self, Sample, UPDATE_INTERVAL_MAX, UPDATES_PER_WINDOW},
 };
 
-/// A sender may be blocked by a window below this many bytes, because some wait until a whole frame fits.
+/// A sender may be blocked by a window below this many bytes, because some implementations wait until a whole frame fits.
 const LOW_WINDOW: i64 = 16 * 1024;
 
 impl Mux {
-    /// Takes note of the head of a final response. `announced`: the length of its body, if that is known.
+    /// Records that the head of a final response was received. `content_length` is the length of its body, if known.
     pub(in super::super) fn recv_response_head(
         &mut self,
         slot: usize,
@@ -41,7 +41,7 @@ impl Mux {
         self.streams[slot].wake();
     }
 
-    /// Takes a part of the peer's body. `length`: with padding, which counts as well.
+    /// Handles a DATA frame. `length` includes padding, which counts against the flow-control windows.
     pub(in super::super) fn recv_data(
         &mut self,
         id: u32,
@@ -73,7 +73,7 @@ impl Mux {
         let left = stream.content_length_left.map(|expected| expected.checked_sub(data.len() as u64));
         let error = match left {
             _ if stream.recv_window < 0 => Some(Reason::FLOW_CONTROL_ERROR),
-            // RFC 9113 §8.1.1: more than was announced, or less.
+            // RFC 9113 §8.1.1: the body is longer or shorter than its `content-length`.
             Some(None) => Some(Reason::PROTOCOL_ERROR),
             Some(Some(1..)) if end_stream && !stream.may_truncate => Some(Reason::PROTOCOL_ERROR),
             _ => None,
@@ -98,7 +98,7 @@ impl Mux {
         Ok(())
     }
 
-    /// Takes the peer's trailers, as field lines.
+    /// Stores the received trailers, given as HTTP/1.1 header lines, and closes the receive side of the stream.
     pub(in super::super) fn recv_trailers(&mut self, slot: usize, lines: Vec<u8>) -> Result<(), H2Error> {
         let stream = &mut self.streams[slot];
         if stream.content_length_left.is_some_and(|left| left > 0) {
@@ -123,7 +123,7 @@ impl Mux {
         self.release_if_drained(slot);
     }
 
-    /// Reads bytes of the peer's body; none at its end.
+    /// Reads bytes of the peer's body. Reads zero bytes at the end of the body.
     pub(in super::super) fn poll_read(
         &mut self,
         slot: usize,
@@ -133,7 +133,7 @@ impl Mux {
         let stream = &mut self.streams[slot];
         let data = stream.recv_buf.as_slices().0;
         let is_readable = || match self.peer {
-            // What an endpoint has sent before its reset is still the response (RFC 9113 §8.1).
+            // Data that an endpoint sent before its reset is still part of the response (RFC 9113 §8.1).
             Peer::Endpoint => stream.is_recv_closed || !data.is_empty(),
             // A client that has sent its request and received an early response may close the connection.
             Peer::Client => stream.is_recv_closed && stream.is_send_closed,
@@ -172,7 +172,7 @@ impl Mux {
         !stream.is_recv_closed && !stream.is_reset
     }
 
-    /// Discards what has arrived of the peer's body, and returns the number of bytes; 0 once no more can come.
+    /// Discards the buffered part of the peer's body, and returns the number of bytes; 0 once no more can arrive.
     pub(in super::super) fn poll_discard(&mut self, slot: usize, cx: &Context<'_>) -> Poll<usize> {
         if !self.is_receiving(slot) {
             return Poll::Ready(0);
@@ -223,7 +223,7 @@ impl Mux {
             && (!self.has_early_response(slot) || self.needs_credit(slot))
     }
 
-    /// Returns the credit for what was read from a stream, and resizes its window.
+    /// Sends a WINDOW_UPDATE for the bytes that were read from a stream, and resizes its window.
     fn update_stream_window(&mut self, slot: usize) {
         let stream = &mut self.streams[slot];
         let (now, initial) = (Instant::now(), u64::from(self.limits.stream_window_bytes));
@@ -236,7 +236,7 @@ impl Mux {
             let wanted = window::next_size(initial + u64::from(before), initial, sample) - initial;
             let others = self.growth.bytes() - u64::from(before);
             let granted = self.growth.resize(others + wanted) - others;
-            stream.growth = u32::try_from(granted).expect("it is part of a window");
+            stream.growth = u32::try_from(granted).expect("a window size fits in u32");
             let size = usize::try_from(initial + granted).unwrap_or(usize::MAX);
             if stream.recv_buf.capacity() / 2 > size {
                 stream.recv_buf.shrink_to(size);
@@ -257,13 +257,13 @@ impl Mux {
         }
     }
 
-    /// Returns the full size of the connection's window, which is larger by as much as its streams have grown.
+    /// Returns the full size of the connection window: the configured size plus the growth of all stream windows.
     fn connection_window_size(&self) -> i64 {
         let configured = i64::from(self.limits.connection_window_bytes);
         configured.saturating_add_unsigned(self.growth.bytes()).min(WINDOW_MAX)
     }
 
-    /// Reopens the window of the connection if enough of it was used.
+    /// Reopens the connection window if enough of it was used.
     fn update_connection_window(&mut self) {
         let size = self.connection_window_size();
         if UPDATES_PER_WINDOW * (size - self.recv_window) >= size {
@@ -279,7 +279,8 @@ impl Mux {
         }
     }
 
-    /// Frees the grown window of a body that has ended, once it was read. The stream may stay open for much longer.
+    /// Returns the window growth of a finished body to the budget once its buffer is drained. The stream itself may
+    /// stay open for much longer.
     pub(super) fn release_if_drained(&mut self, slot: usize) {
         let stream = &mut self.streams[slot];
         if stream.growth > 0 && stream.recv_buf.is_empty() {
@@ -288,7 +289,7 @@ impl Mux {
         }
     }
 
-    /// Appends the peer's trailers, as field lines.
+    /// Moves the received trailers to `out`, as HTTP/1.1 header lines.
     pub(in super::super) fn take_trailers(&mut self, slot: usize, out: &mut Vec<u8>) {
         out.append(&mut self.streams[slot].trailers);
     }
@@ -303,7 +304,7 @@ mod tests {
 
     const CHUNK: [u8; 1024] = [0; 1024];
 
-    /// A connection that takes 64 pieces, with the streams 1 and 3 at the places 0 and 1.
+    /// Returns a connection with windows of 64 chunks, and with streams 1 and 3 open in slots 0 and 1.
     fn connection() -> Mux {
         let limits = Http2Limits {
             stream_window_bytes: 65_536,

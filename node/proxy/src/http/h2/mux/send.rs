@@ -1,4 +1,4 @@
-//! The messages of this side: their frames, and the turns that streams take when there is little room.
+//! The send side of a connection: HEADERS and DATA frames, outbound flow control, and fair scheduling of streams.
 
 use std::{
     io,
@@ -17,11 +17,11 @@ use crate::http::{
     head::Head,
 };
 
-/// How many bytes of a body may go out before other streams get their turn.
+/// Maximum number of body bytes that one stream may send per write cycle.
 const QUANTUM_BYTES: usize = 64 * 1024;
 
 impl Mux {
-    /// Sends the head of a response. `is_whole`: no body follows.
+    /// Sends the head of a response. `end_stream` means that no body follows.
     pub(in super::super) fn send_response_head(
         &mut self,
         slot: usize,
@@ -30,7 +30,7 @@ impl Mux {
     ) -> io::Result<()> {
         self.send_headers(slot, end_stream, |encoder, out| encoder.encode_response(head, out))?;
         self.responses_started = self.responses_started.saturating_add((head.status() >= 200).into());
-        // curl ends its upload at once on such a status, and a reset would destroy the response.
+        // curl ends its upload immediately on such a status, and a reset would destroy the response.
         self.streams[slot].may_truncate = head.status() >= 300;
         Ok(())
     }
@@ -39,7 +39,7 @@ impl Mux {
         self.send_headers(slot, false, |encoder, out| encoder.encode_status(100, out))
     }
 
-    /// Sends the list of fields that `write` appends. `is_end`: the message ends with it.
+    /// Sends the header block that `write` encodes, split into HEADERS and CONTINUATION frames as needed.
     pub(in super::super) fn send_headers(
         &mut self,
         slot: usize,
@@ -84,8 +84,8 @@ impl Mux {
         Ok(())
     }
 
-    /// Sends some of `bytes`, and returns how many. `end`: these are the last ones, and behind them come these trailers,
-    /// as field lines.
+    /// Sends as much of `bytes` as possible, and returns the number of bytes sent. If `end` is set, `bytes` is the end
+    /// of the body and `end` holds the trailers as HTTP/1.1 header lines.
     pub(in super::super) fn poll_send_body(
         &mut self,
         slot: usize,
@@ -113,13 +113,13 @@ impl Mux {
         Poll::Ready(Ok(n))
     }
 
-    /// Sends the body of a response that is here as a whole. What there is no room for goes later by itself.
+    /// Sends a complete response body. Whatever exceeds the current send capacity is buffered and sent later.
     pub(in super::super) fn send_buffered_body(&mut self, slot: usize, bytes: &[u8]) {
         self.streams[slot].pending_body = bytes.to_vec();
         self.send_pending_body(slot);
     }
 
-    /// How many bytes of a body may be sent on a stream now.
+    /// Returns how many body bytes may be sent on a stream now.
     fn send_capacity(&mut self, slot: usize) -> usize {
         let waiting = self.unsent().len();
         let stream = &mut self.streams[slot];
@@ -130,7 +130,7 @@ impl Mux {
         capacity.min(WRITE_BUF_BYTES.saturating_sub(waiting)).min(QUANTUM_BYTES - stream.cycle_bytes)
     }
 
-    /// Has a stream wait for its next turn. One whose own window is closed hears from the peer.
+    /// Queues a stream for the next write cycle. A stream whose own window is closed is resumed by a WINDOW_UPDATE instead.
     fn block_stream(&mut self, slot: usize) {
         let stream = &mut self.streams[slot];
         if stream.send_window > 0 && !std::mem::replace(&mut stream.is_blocked, true) {
@@ -138,7 +138,7 @@ impl Mux {
         }
     }
 
-    /// Lets all streams go on that wait for room.
+    /// Resumes all streams that wait for send capacity, starved ones first.
     pub(super) fn resume_blocked(&mut self) {
         if self.send_window <= 0 || self.blocked_starved.is_empty() && self.blocked.is_empty() {
             return;
@@ -161,7 +161,7 @@ impl Mux {
         }
     }
 
-    /// Sends more of a body whose sender has left.
+    /// Sends more of a buffered body.
     fn send_pending_body(&mut self, slot: usize) {
         let capacity = self.send_capacity(slot);
         let stream = &mut self.streams[slot];
@@ -219,7 +219,7 @@ impl Mux {
         }
     }
 
-    /// Takes more room for bodies: on one stream, or on all together if `number` is 0.
+    /// Handles a WINDOW_UPDATE for a stream, or for the connection if `id` is 0.
     pub(in super::super) fn recv_window_update(&mut self, id: u32, increment: u32) -> Result<(), H2Error> {
         if id == 0 {
             self.send_window += i64::from(increment);

@@ -17,7 +17,7 @@ fn request(headers: &str) -> Head {
     head
 }
 
-/// The client of a request from the balancer 10.0.0.1, where all of 10.0.0.0/8 and fd00::/8 is trusted.
+/// The client info for a request from the load balancer 10.0.0.1, with 10.0.0.0/8 and fd00::/8 trusted.
 fn client_info_of(head: &Head) -> ClientInfo {
     let trusted = Networks::new(&["10.0.0.0/8".parse().unwrap(), "fd00::/8".parse().unwrap()]);
     let mut client_info = ClientInfo::new(SocketAddr::from(([10, 0, 0, 1], 4711)), 8080, false);
@@ -44,7 +44,7 @@ fn the_last_untrusted_address_is_the_client() {
         ("X-Forwarded-For: , 203.0.113.9 ,,", "203.0.113.9", AddressKind::Forwarded),
         // A client inside the trusted network.
         ("X-Forwarded-For: 10.7.7.7, 10.1.2.3", "10.7.7.7", AddressKind::Forwarded),
-        // The client behind these is not known.
+        // These do not identify the client.
         ("X-Forwarded-For: unknown", "10.0.0.1", AddressKind::Balancer),
         ("X-Forwarded-For: 203.0.113.9, _hidden, 10.1.2.3", "10.1.2.3", AddressKind::Balancer),
         ("X-Forwarded-For: 203.0.113.9, 300.1.1.1", "10.0.0.1", AddressKind::Balancer),
@@ -66,9 +66,9 @@ fn the_last_untrusted_address_is_the_client() {
         ),
         ("Forwarded: for=_gazonk, for=10.1.2.3", "10.1.2.3", AddressKind::Balancer),
         ("Forwarded: for=203.0.113.9, proto=https", "10.0.0.1", AddressKind::Balancer),
-        // A client left a quote open, so that what the proxy appends would become part of it.
+        // A client left a quote unterminated, to swallow the element that the proxy appends.
         ("Forwarded: for=\"1.2.3.4, for=203.0.113.9", "203.0.113.9", AddressKind::Forwarded),
-        // The proxy maintains the first field, and passes on what a client has written into the second.
+        // The proxy maintains the first header, and passes the second through from the client.
         ("X-Forwarded-For: 203.0.113.9\nForwarded: for=1.2.3.4", "203.0.113.9", AddressKind::Forwarded),
     ] {
         let client_info = client_info_of(&request(headers));
@@ -123,7 +123,7 @@ fn forwarding_headers_need_a_trusted_peer_and_apply_to_one_request_only() {
     );
 }
 
-/// The fields that go to the endpoint, without `Host`.
+/// The headers that are sent upstream, except `Host`.
 fn upstream_headers(headers: &str) -> Vec<String> {
     let mut head = request(headers);
     let client_info = client_info_of(&head);

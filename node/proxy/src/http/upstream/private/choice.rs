@@ -2,21 +2,21 @@
 
 use crate::http::connection_auth::Credentials;
 
-/// How far the login on a connection is.
+/// The progress of NTLM or Negotiate authentication on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AuthStatus {
     /// The target has sent a challenge, and waits for the client's reply.
     Challenged,
-    /// A login of several steps has succeeded. Repeating it elsewhere costs more than a short wait.
+    /// A multi-step login has succeeded. Repeating it on another connection costs more than a short wait.
     LoggedIn,
-    /// The login took one step, has failed, or has only just begun.
+    /// The login took a single step, has failed, or has only just started.
     Unknown,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Usage {
     Idle,
-    /// Another request has the connection, and is expected to end soon.
+    /// The connection is in use by another request, which is expected to finish soon.
     Busy,
 }
 
@@ -27,19 +27,20 @@ pub(super) type Candidate = (u64, AuthStatus, Usage);
 pub(super) enum Choice {
     Existing(u64),
     Wait,
-    /// Another connection, which becomes private.
+    /// A new connection, which becomes private to the client.
     New,
-    /// A connection that all clients share.
+    /// A connection from the pool that all clients share.
     Pooled,
 }
 
-/// An HTTP/1 client sends one request at a time, so it has one connection to a pool, whatever its status.
+/// Chooses for an HTTP/1 client. It sends one request at a time, so it has one connection per pool, whatever its status.
 pub(super) fn for_http1(candidates: &[Candidate], credentials: Option<Credentials>) -> Choice {
     candidates.first().map_or(without_connection(credentials), |&(id, _, _)| Choice::Existing(id))
 }
 
-/// A multiplexing client may run several logins at once. Nothing in a reply names its challenge, so replies are paired
-/// with challenges in order, and no other request may come between the two. `candidates`: the oldest first.
+/// Chooses for an HTTP/2 or HTTP/3 client, which may run several logins at once. A reply does not identify its
+/// challenge, so replies are paired with challenges in order, and no other request may come between the two.
+/// `candidates`: oldest first.
 pub(super) fn for_stream(candidates: &[Candidate], credentials: Option<Credentials>) -> Choice {
     use AuthStatus::{Challenged, LoggedIn, Unknown};
     use Usage::{Busy, Idle};

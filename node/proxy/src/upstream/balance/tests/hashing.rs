@@ -1,5 +1,5 @@
-//! Tests of the promises that all hash strategies make: equal keys get the same endpoint, shares follow the weights,
-//! and few keys move.
+//! Tests of the guarantees of all hash strategies: equal keys get the same endpoint, shares follow the weights, and few
+//! keys are remapped.
 
 use super::*;
 
@@ -13,7 +13,7 @@ fn owners(name: &str, set: EndpointSet) -> Vec<u32> {
     let strategy = strategies.get(name).unwrap();
     assert!(strategy.wants_key());
     let pick = |key: usize| {
-        // Everything else about the moment must not matter.
+        // Nothing but the key may affect the pick.
         let (key, random) = (Some(hash(&key.to_be_bytes())), key as u64);
         strategy.pick(&Candidates { key, ..candidates(&set, random) }).unwrap()
     };
@@ -28,14 +28,14 @@ fn remapped_share(before: &[u32], after: &[u32]) -> f64 {
     before.iter().zip(after).filter(|(one, other)| one != other).count() as f64 / before.len() as f64
 }
 
-/// Returns endpoints whose addresses end in these numbers, all of weight 100.
+/// Returns endpoints with these port numbers, all of weight 100.
 fn set_with_ports(numbers: &[u16], down: &[u16]) -> EndpointSet {
     let endpoint = |&number: &u16| Endpoint::new(SocketAddr::from(([10, 0, 0, 1], number)), "t", 100);
     let available = (0..).zip(numbers).filter(|(_, number)| !down.contains(number)).map(|(i, _)| i).collect();
     EndpointSet::new(numbers.iter().map(endpoint).collect(), available)
 }
 
-/// Returns the owners by the numbers of their addresses, because an index changes with the list.
+/// Maps endpoint indexes to port numbers, because an index changes with the list.
 fn owner_ports(owners: &[u32], numbers: &[u16]) -> Vec<u32> {
     owners.iter().map(|&owner| numbers[owner as usize].into()).collect()
 }
@@ -48,7 +48,7 @@ fn shares_follow_the_weights_within_the_bound_of_each_algorithm() {
             let total: u32 = weights.iter().sum();
             for (endpoint, &weight) in (0..).zip(weights) {
                 let ideal = f64::from(weight) / f64::from(total);
-                // The keys are drawn at random, which adds five standard deviations.
+                // The keys are a random sample, so allow five standard deviations more.
                 let sampling_error = 5.0 * (ideal / KEYS as f64).sqrt();
                 let got = share(&owners, endpoint);
                 assert!(
@@ -62,7 +62,7 @@ fn shares_follow_the_weights_within_the_bound_of_each_algorithm() {
 
 #[test]
 fn removing_an_endpoint_remaps_its_keys_and_few_others() {
-    // Largest share of all keys that may move, besides those of the endpoint that went.
+    // Largest share of all keys that may be remapped, besides those of the removed endpoint.
     for (name, bound) in [("maglev", 0.05), ("ring_hash", 0.0), ("rendezvous", 0.0)] {
         for size in [3, 10, 50] {
             let numbers: Vec<u16> = (1..=size).collect();
@@ -74,7 +74,7 @@ fn removing_an_endpoint_remaps_its_keys_and_few_others() {
             assert!(moved >= removed_share, "{name} of {size}");
             assert!(
                 moved <= removed_share + bound,
-                "{name} of {size}: {moved} moved, {removed_share} had to"
+                "{name} of {size}: {moved} remapped, minimum {removed_share}"
             );
             // When the endpoint comes back, it gets exactly the keys that it had.
             assert_eq!(owners(name, set_with_ports(&numbers, &[])), before, "{name} of {size}");
@@ -91,7 +91,7 @@ fn adding_an_endpoint_remaps_its_share_of_keys_and_few_others() {
             let before = owner_ports(&owners(name, set_with_ports(&few, &[])), &few);
             let after = owner_ports(&owners(name, set_with_ports(&many, &[])), &many);
             let (moved, got) = (remapped_share(&before, &after), share(&after, u32::from(size) + 1));
-            assert!(moved <= got + bound, "{name} from {size}: {moved} moved, {got} had to");
+            assert!(moved <= got + bound, "{name} from {size}: {moved} remapped, minimum {got}");
         }
     }
 }
@@ -146,6 +146,6 @@ fn lookup_data_is_built_for_very_large_pools() {
         let strategy = strategies.get(name).unwrap();
         let owner = |key| strategy.pick(&Candidates { key: Some(key), ..candidates(&set, 1) }).unwrap();
         let seen: std::collections::BTreeSet<u32> = (0..100).map(mix).map(owner).collect();
-        assert!(seen.len() > 90, "{name}: {} of 100 keys have an endpoint of their own", seen.len());
+        assert!(seen.len() > 90, "{name}: 100 keys map to only {} distinct endpoints", seen.len());
     }
 }

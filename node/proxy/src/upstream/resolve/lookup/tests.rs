@@ -13,7 +13,7 @@ fn query(name: &str, family: Family) -> Query {
     Query::new(name, QueryKind::Host, &ResolveConfig { family, ..ResolveConfig::default() })
 }
 
-/// Returns a system that asks these servers, with a timeout of one second each.
+/// Returns a resolver configuration that queries these servers, with a timeout of one second each.
 fn system_config(servers: &[&NameServer], options: &str) -> SystemConfig {
     let text = format!("options timeout:1 {options}");
     let addresses = servers.iter().map(|server| server.address).collect();
@@ -22,7 +22,7 @@ fn system_config(servers: &[&NameServer], options: &str) -> SystemConfig {
     SystemConfig { hosts: Hosts::parse("10.0.0.7 Listed"), servers }
 }
 
-/// Returns the addresses that were found, with a `+` if something is missing, or the reason why there are none.
+/// Returns the resolved addresses, followed by `+` if the answer is partial, or else the error message.
 async fn lookup_text(system: &SystemConfig, query: &Query, family_cache: &mut FamilyCache) -> String {
     match look_up(system, query, family_cache).await {
         Ok(DnsAnswer { addresses, ttl: _, is_partial }) => {
@@ -41,15 +41,21 @@ async fn servers_are_queried_in_order_until_one_gives_a_definitive_answer() {
         (|server| server.set(NAME, "10.0.0.1 fd00::1"), |server| server.silence(NAME));
     let both = "10.0.0.1 fd00::1";
     let cases: [(&str, Setup, Setup, &str, [usize; 2]); 8] = [
-        ("the first knows", resolves, |server| server.set(NAME, "10.0.0.2"), both, [2, 0]),
-        ("the first knows that there is none", |_| (), resolves, "no such name", [2, 0]),
-        ("it has no addresses", |server| server.set(NAME, ""), resolves, "the name has no addresses", [2, 0]),
+        ("the first resolves", resolves, |server| server.set(NAME, "10.0.0.2"), both, [2, 0]),
+        ("the first returns NXDOMAIN", |_| (), resolves, "no such name", [2, 0]),
+        (
+            "the first returns NODATA",
+            |server| server.set(NAME, ""),
+            resolves,
+            "the name has no addresses",
+            [2, 0],
+        ),
         ("the first refuses", |server| server.answer_code(NAME, REFUSED), resolves, both, [2, 2]),
         ("the first fails", |server| server.fail(NAME), resolves, both, [2, 2]),
-        ("the first is silent", unresponsive, resolves, both, [2, 2]),
-        ("the first does not look up for others", |server| server.set_lame(NAME), resolves, both, [2, 2]),
+        ("the first does not respond", unresponsive, resolves, both, [2, 2]),
+        ("the first offers no recursion", |server| server.set_lame(NAME), resolves, both, [2, 2]),
         (
-            "one family fails, and it is not asked for elsewhere",
+            "one family fails, and is not queried at the second server",
             |server| server.set_failing_v6(NAME, "10.0.0.1"),
             resolves,
             "10.0.0.1 +",
@@ -76,12 +82,12 @@ async fn an_unresponsive_server_is_retried_as_configured_and_a_closed_port_fails
     server.silence(NAME);
     let system = system_config(&[&server], "attempts:2");
     let result = lookup_text(&system, &query(NAME, Family::V4), &mut FamilyCache::default()).await;
-    assert_eq!((&*result, server.questions()), ("name server 127.0.0.1: no answer", 2));
+    assert_eq!((&*result, server.questions()), ("DNS server 127.0.0.1: no response", 2));
     let closed_port = ResolvConf::with_server(server.address);
     drop(server);
     let (system, start) = (SystemConfig { servers: closed_port, ..SystemConfig::default() }, Instant::now());
     let result = lookup_text(&system, &query(NAME, Family::Any), &mut FamilyCache::default()).await;
-    assert!(result.starts_with("name server 127.0.0.1: Connection refused"), "{result}");
+    assert!(result.starts_with("DNS server 127.0.0.1: Connection refused"), "{result}");
     assert!(start.elapsed() < Duration::from_secs(4), "{:?}", start.elapsed());
 }
 
@@ -98,7 +104,7 @@ async fn an_unanswered_family_delays_the_other_only_briefly() {
     let start = Instant::now();
     assert_eq!(lookup_text(&system, &question, &mut FamilyCache::default()).await, "10.0.0.2 +");
     assert!(start.elapsed() < Duration::from_millis(900), "{:?}", start.elapsed());
-    // "No such records" is an answer as well.
+    // NODATA is a valid answer too, and replaces the cached addresses.
     server.set(NAME, "10.0.0.2");
     assert_eq!(lookup_text(&system, &question, &mut family_cache).await, "10.0.0.2");
     server.set_silent_v6(NAME, "10.0.0.2");
@@ -115,7 +121,7 @@ async fn only_the_configured_record_types_are_queried() {
         (Family::Any, "", "10.0.0.1 fd00::1", 2),
         (Family::Any, "no-aaaa", "10.0.0.1", 1),
         (Family::Any, "edns0", "10.0.0.1 fd00::1", 2),
-        // These questions go over TCP, which the server does not count.
+        // These queries use TCP, which the server does not count.
         (Family::Any, "use-vc", "10.0.0.1 fd00::1", 0),
     ] {
         let (system, before) = (system_config(&[&server], options), server.questions());
@@ -136,7 +142,7 @@ async fn only_the_configured_record_types_are_queried() {
 async fn an_answer_has_the_lowest_ttl_of_its_cname_chain() {
     let server = NameServer::start().await;
     server.set_alias(NAME, "host.test", 2, "10.0.0.1");
-    // A server that names only the alias is asked again.
+    // A server that returns only the CNAME is queried again for its target.
     server.set_alias("short.test", "host.test", 3, "");
     server.set("host.test", "10.0.0.3");
     server.set_alias("ring.test", "ring.test", 3, "");

@@ -6,7 +6,7 @@ use tokio::io::ReadBuf;
 use super::*;
 use crate::http::h2::frame::{DATA, END_HEADERS, GOAWAY, HEADERS, RST_STREAM};
 
-/// The kind, flags and payload of a frame.
+/// The type, flags and payload of a frame.
 type TestFrame<'a> = (u8, u8, &'a [u8]);
 
 const OK: TestFrame<'_> = (HEADERS, END_HEADERS, b"\x88");
@@ -18,7 +18,7 @@ fn connection() -> ClientStreams {
     ClientStreams::new(Rc::default(), Rc::default())
 }
 
-/// Lays out a request whose body has not ended.
+/// Queues a request head without END_STREAM.
 fn send_request(streams: &mut ClientStreams, method: &str) -> Result<usize, HeadError> {
     let mut head = Head::default();
     head.parse_request(format!("{method} / HTTP/1.1\r\nhost: a\r\n\r\n").as_bytes(), 4096).unwrap();
@@ -37,7 +37,7 @@ fn recv_frame(
     streams.recv_frame(&Frame { kind, flags, stream_id, payload })
 }
 
-/// All that a request can read now, in words.
+/// Reads as much of a response as is available, and returns a summary as text.
 fn read_response(streams: &mut ClientStreams, slot: usize) -> String {
     let (cx, mut head, mut summary) = (Context::from_waker(Waker::noop()), Head::default(), String::new());
     while head.status() < 200 {
@@ -105,13 +105,13 @@ fn a_request_is_unprocessed_only_if_it_is_unsent_or_goaway_excludes_it() {
     let slots = ["POST"; 2].map(|method| send_request(&mut streams, method).unwrap());
     streams.mux.mark_written(1);
     streams.mux.abort_streams();
-    assert_eq!(slots.map(|slot| read_response(&mut streams, slot)), ["Stale", "Unseen"]);
+    assert_eq!(slots.map(|slot| read_response(&mut streams, slot)), ["Stale", "Unprocessed"]);
 
     let mut streams = connection();
     let slots = ["POST"; 3].map(|method| send_request(&mut streams, method).unwrap());
     flush(&mut streams);
     recv_frame(&mut streams, 0, (GOAWAY, 0, &[0, 0, 0, 1, 0, 0, 0, 0])).unwrap();
-    assert_eq!(slots.map(|slot| read_response(&mut streams, slot)), ["waits", "Unseen", "Unseen"]);
+    assert_eq!(slots.map(|slot| read_response(&mut streams, slot)), ["waits", "Unprocessed", "Unprocessed"]);
     assert_eq!(send_request(&mut streams, "GET"), Err(HeadError::Unprocessed));
 }
 
@@ -135,7 +135,7 @@ fn an_endpoint_that_sends_without_reading_cannot_exhaust_memory() {
 }
 
 proptest! {
-    /// Frames that are nearly right, in any order, while requests come and go.
+    /// Delivers almost valid frames in any order, while requests are started and released.
     #[test]
     fn arbitrary_frames_cause_no_panic_and_leak_no_stream(
         steps in vec((0_u8..16, any::<u8>(), 0_u32..12, vec(0_u8..9, 0..9)), 0..80),
