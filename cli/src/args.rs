@@ -45,7 +45,7 @@ pub(crate) struct Cli {
     #[command(flatten)]
     pub(crate) globals: RawGlobalArgs,
     #[command(subcommand)]
-    pub(crate) verb: CliCommand,
+    pub(crate) command: CliCommand,
 }
 
 #[derive(Debug, Args)]
@@ -242,7 +242,7 @@ impl RawGlobalArgs {
         let (addresses, unknown_context) = match (&self.addr, requested.or_else(store::current)) {
             // Each region has its own addresses.
             _ if is_multiple => (Vec::new(), missing),
-            (Some(output_arg), _) => (output_arg.clone(), None),
+            (Some(addresses), _) => (addresses.clone(), None),
             (None, None) => (vec![DEFAULT_ADDRESS.to_owned()], None),
             (None, Some(name)) => match Contexts::load().all.into_iter().find(|(known, _)| *known == name) {
                 Some((_, context)) => (context.addresses, None),

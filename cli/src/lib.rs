@@ -101,7 +101,7 @@ pub fn main() -> ExitCode {
         }
     };
     let globals = cli.globals.resolve();
-    match run(cli.verb, &globals) {
+    match run(cli.command, &globals) {
         Ok(exit) => exit.into(),
         Err(failure) => {
             if !failure.is_silent() {

@@ -68,7 +68,7 @@ pub(crate) async fn watch(replica: Arc<Replica>) -> anyhow::Result<()> {
         match (before.is_degraded, now.is_degraded) {
             (true, false) => info!("the data disk is healthy again"),
             _ if (before.is_degraded, before.is_unwritable) != (now.is_degraded, now.is_unwritable) => {
-                warn!(trouble = now.problem, "the data disk is low on space or failing");
+                warn!(error = now.problem, "the data disk is low on space or failing");
             }
             _ => {}
         }

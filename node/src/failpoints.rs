@@ -3,6 +3,8 @@
 
 use std::{collections::BTreeMap, sync::OnceLock};
 
+pub use crate::compat::failpoints::*;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failpoint {
     /// A generation is about to be compiled. The hook runs on the compiling thread.

@@ -94,3 +94,6 @@ pub use node::{
     upgrade::{control_socket::upgrade, supervisor::supervise},
 };
 pub use standalone::{Applied, ApplyError, Standalone};
+
+mod compat;
+pub use compat::root::*;

@@ -47,7 +47,7 @@ mod verify;
 
 pub(crate) use accept::incoming;
 pub(crate) use app_keys::check_app_keys;
-pub(crate) use audit_denied::{append as write_refusal, audit_denial};
+pub(crate) use audit_denied::{append as append_denial, audit_denial};
 #[cfg(any(test, fuzzing))]
 pub(crate) use authz::fuzz_caller_header;
 pub(crate) use authz::{AuthzLayer, AuthzService, check_rate_limit, propagate_caller};

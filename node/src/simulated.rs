@@ -40,6 +40,8 @@ pub(crate) mod fake_proxy;
 
 use fake_proxy::FakeProxy;
 
+pub use crate::compat::simulated::*;
+
 pub struct Member {
     replica: Arc<Replica>,
     proxy: Mutex<FakeProxy>,

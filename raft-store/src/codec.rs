@@ -17,6 +17,8 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{ApplyResult, Batch, Fleet, ModulePart};
 
+pub use crate::compat::codec::*;
+
 mod command;
 mod fleet;
 pub mod raft;

@@ -40,3 +40,6 @@ pub use null_store::{NullLogStore, NullStateMachine};
 pub use propose::{ProposeError, ProposeOptions, Proposer, ProposerTask};
 pub use schema_version::{FIELDS, SchemaVersion, TooNew};
 pub use state_machine::{SnapshotBuilder, State as AppliedState, StateMachine};
+
+mod compat;
+pub use compat::root::*;

@@ -10,6 +10,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
 use crate::{ApplyResult, Batch, NodeId, codec};
 
+pub use crate::compat::types::*;
+
 openraft::declare_raft_types!(
     /// A log entry is a `Batch`. A snapshot is an open file at offset 0, so that it is sent and received in chunks and
     /// is never held in memory twice.

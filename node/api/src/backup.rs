@@ -10,6 +10,8 @@ use sha2::{Digest as _, Sha256};
 
 use crate::v1::{BackupHead, RestoreRequest};
 
+pub use crate::compat::backup::*;
+
 const MAGIC: &[u8; 8] = b"flotback";
 const FORMAT: u8 = 1;
 const LENGTHS_OFFSET: usize = MAGIC.len() + 1;

@@ -5,6 +5,9 @@ mod token;
 
 pub use token::{InvalidToken, Token};
 
+mod compat;
+pub use compat::root::*;
+
 include!(concat!(env!("OUT_DIR"), "/methods.rs"));
 
 /// The protobuf definitions, including comments, as an encoded `google.protobuf.FileDescriptorSet`.

@@ -21,3 +21,6 @@ pub use engine::{CompileError, Program};
 pub use instance::{Crash, Instance};
 pub use shared::Shared;
 pub use state::{Call, CallResponse, Change, HttpContext, LocalReply, PluginOptions, Setup, Verdict};
+
+mod compat;
+pub use compat::root::*;

@@ -18,6 +18,8 @@ use crate::{
     worker::file_watch::strip_bom,
 };
 
+pub use crate::compat::certificate::*;
+
 pub mod select;
 pub mod store;
 

@@ -43,6 +43,8 @@ pub use route::{
 };
 pub use trace::TraceConfig;
 
+pub use crate::compat::config::*;
+
 /// Configuration of one generation of an app.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AppConfig {

@@ -135,7 +135,7 @@ impl ControlState {
         let mut channels = Vec::new();
         for (key, passed) in open_ports.keys().zip(&mut ports) {
             if let Some(router) = self.datagram_router(*key) {
-                let (local_end, remote_end) = quic::open_line(&router)?;
+                let (local_end, remote_end) = quic::open_channel(&router)?;
                 passed.sockets.push(remote_end);
                 channels.push((router, local_end));
             }

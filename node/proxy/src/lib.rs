@@ -72,3 +72,6 @@ pub use upstream::{
     discovery::{Endpoints, Source, Sources},
     grpc_health::grpc_health,
 };
+
+mod compat;
+pub use compat::root::*;

@@ -47,6 +47,8 @@ pub(crate) use resolve::{Resolver, connect_within};
 pub use resolve::{connect, connect_from};
 pub(crate) use weighted_index::{scale, scale_to};
 
+pub use crate::compat::upstream::*;
+
 /// The endpoints of one pool at one moment. The set is immutable; a change publishes a new one.
 #[derive(Debug, Default)]
 pub struct EndpointSet {

@@ -58,3 +58,6 @@ pub use units::{parse_duration, parse_size};
 pub use validate::{Violation, unknown_placeholders, validate};
 pub use warnings::warnings;
 pub use wasm::{MODULE_BYTES_MAX, MODULE_PART_BYTES_MAX, ModuleDigest, check_module};
+
+mod compat;
+pub use compat::root::*;

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
-use flotilla_proxy::{AcmeChallenges as Shown, Proxy, config as proxy};
+use flotilla_proxy::{AcmeChallenges, Proxy, config as proxy};
 use flotilla_raft_store::{Fleet, NodeId, Order};
 use flotilla_spec::{ChallengeKind, Listen};
 use imbl::OrdMap;
@@ -76,7 +76,7 @@ impl ChallengeResponder {
     }
 
     fn install_responses(&mut self, proxy: &Proxy) -> anyhow::Result<()> {
-        let mut responses = Shown::default();
+        let mut responses = AcmeChallenges::default();
         let mut certificates = BTreeMap::new();
         for (host, order) in &self.orders {
             let Some(challenge_response) = order.open.as_ref().and_then(|open| open.proof.as_ref()) else {

@@ -24,22 +24,22 @@ const DUMP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// One node's response to a fanned-out request, or the reason why the node did not respond.
 pub(super) trait NodeResponse: Sized + Send + 'static {
-    type Question: Clone + Send + Sync + 'static;
-    const WITHIN: Duration;
+    type Request: Clone + Send + Sync + 'static;
+    const TIMEOUT: Duration;
 
     fn unavailable(node: String, reason: String) -> Self;
-    fn local(shared: NodeContext, request: &Request<Self::Question>) -> BoxFuture<'static, Self>;
+    fn local(shared: NodeContext, request: &Request<Self::Request>) -> BoxFuture<'static, Self>;
     fn send(
         client: FleetClient<Channel>,
-        request: Request<Self::Question>,
+        request: Request<Self::Request>,
     ) -> BoxFuture<'static, Result<Streaming<Self>, Status>>;
     /// Called on a peer's response with the local time at which the request was sent, and the round-trip time.
     fn with_timing(self, sent_ms: u64, round_trip: Duration) -> Self;
 }
 
 impl NodeResponse for NodeSurvey {
-    type Question = SurveyRequest;
-    const WITHIN: Duration = SURVEY_TIMEOUT;
+    type Request = SurveyRequest;
+    const TIMEOUT: Duration = SURVEY_TIMEOUT;
 
     fn unavailable(node: String, silent: String) -> Self {
         Self { node, silent, ..Self::default() }
@@ -66,8 +66,8 @@ impl NodeResponse for NodeSurvey {
 }
 
 impl NodeResponse for NodeDump {
-    type Question = DumpRequest;
-    const WITHIN: Duration = DUMP_TIMEOUT;
+    type Request = DumpRequest;
+    const TIMEOUT: Duration = DUMP_TIMEOUT;
 
     fn unavailable(node: String, silent: String) -> Self {
         Self { node, silent, files: Vec::new() }
@@ -94,7 +94,7 @@ impl NodeResponse for NodeDump {
 /// Streams the responses of all nodes as they arrive, or only that of `node` if the name is not empty.
 pub(super) fn query_all<A: NodeResponse>(
     shared: &NodeContext,
-    request: &Request<A::Question>,
+    request: &Request<A::Request>,
     node: &str,
 ) -> Result<impl Stream<Item = Result<A, Status>> + Send + use<A>, Status> {
     let replica = shared.replica()?;
@@ -120,7 +120,7 @@ pub(super) fn query_all<A: NodeResponse>(
 /// Streams the response of this node only.
 pub(super) fn query_local<A: NodeResponse>(
     shared: &NodeContext,
-    request: &Request<A::Question>,
+    request: &Request<A::Request>,
 ) -> impl Stream<Item = Result<A, Status>> + Send + use<A> {
     stream::once(A::local(shared.clone(), request)).map(Ok)
 }
@@ -129,7 +129,7 @@ async fn query_peer<A: NodeResponse>(
     replica: Arc<Replica>,
     node: NodeId,
     member: Member,
-    request: Request<A::Question>,
+    request: Request<A::Request>,
 ) -> A {
     let Member { name, binary_version, .. } = member;
     let (sent_ms, start) = (clock::now().0, Instant::now());
@@ -140,7 +140,7 @@ async fn query_peer<A: NodeResponse>(
             .map_err(|err| Status::unavailable(err.to_string()))?;
         A::send(fleet::client(channel), request).await?.message().await
     };
-    let reason = match timeout(A::WITHIN, response).await {
+    let reason = match timeout(A::TIMEOUT, response).await {
         Ok(Ok(Some(response))) => return response.with_timing(sent_ms, start.elapsed()),
         Ok(Err(status)) if status.code() == Code::Unimplemented => {
             format!("it runs {binary_version}, which does not support this request")

@@ -49,7 +49,7 @@ macro_rules! on_leader_or_here {
                     Err(status) if is_unreachable(&status) => {
                         (CallerContext::new(replica, &$request), $request.into_inner())
                     }
-                    answer => return answer,
+                    result => return result,
                 }
             }
             Ok(Leader::Me) | Err(_) => (CallerContext::new(replica, &$request), $request.into_inner()),

@@ -283,7 +283,7 @@ impl Peer for Service {
     ) -> Result<Response<v1::RefusedReply>, Status> {
         let v1::RefusedRequest { envelope, who, what, why: reason } = request.into_inner();
         let (replica, _) = self.check_envelope(envelope.as_ref())?;
-        security::write_refusal(&replica, who, what, reason).await?;
+        security::append_denial(&replica, who, what, reason).await?;
         Ok(Response::new(v1::RefusedReply {}))
     }
 }

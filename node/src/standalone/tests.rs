@@ -1,4 +1,4 @@
-use std::{net::TcpListener as Holder, path::Path};
+use std::{net::TcpListener as StdListener, path::Path};
 
 use flotilla_spec::Format;
 use tokio::{
@@ -15,7 +15,7 @@ fn apps(text: &str) -> Vec<AppSpec> {
 
 /// A port that was free a moment ago.
 fn free_port() -> u16 {
-    Holder::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
+    StdListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
 }
 
 /// A server that sends its greeting to every client and closes the connection.

@@ -53,7 +53,7 @@ mod socket;
 
 use connection_id::{CidGenerator, CidKey, Owner};
 use hello::ConfigSelector;
-pub(crate) use hot_restart::{OldProcess, open as open_line, receive_forwarded};
+pub(crate) use hot_restart::{OldProcess, open as open_channel, receive_forwarded};
 pub(crate) use socket::DatagramRouter;
 use socket::{LocalRuntime, WorkerSocket};
 

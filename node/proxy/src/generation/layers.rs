@@ -19,6 +19,8 @@ use bytes::Bytes;
 use http::{Request, Response};
 use tower::{BoxError, Layer, Service, ServiceExt, util::UnsyncBoxService};
 
+pub use crate::compat::layers::*;
+
 /// The body of a response that passes through a layer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LayerBody {
@@ -34,7 +36,7 @@ type ResponseFuture = Pin<Box<dyn Future<Output = ResponseResult>>>;
 /// Layers by name. An app lists the layers that its requests pass through, the outermost first.
 ///
 /// ```
-/// use flotilla_proxy::{Layers, layers::Content};
+/// use flotilla_proxy::{Layers, layers::LayerBody};
 /// use http::{HeaderValue, Request, Response};
 /// use tower::util::{MapRequestLayer, MapResponseLayer};
 ///
@@ -43,7 +45,7 @@ type ResponseFuture = Pin<Box<dyn Future<Output = ResponseResult>>>;
 ///     request.headers_mut().insert("x-tag", HeaderValue::from_static("1"));
 ///     request
 /// }));
-/// layers.register("quiet", MapResponseLayer::new(|mut response: Response<Content>| {
+/// layers.register("quiet", MapResponseLayer::new(|mut response: Response<LayerBody>| {
 ///     response.headers_mut().remove("server");
 ///     response
 /// }));

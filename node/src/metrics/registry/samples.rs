@@ -8,7 +8,7 @@ use std::{
 
 use flotilla_proxy::metrics::families::Family;
 
-use super::{Registry, Value as Counted};
+use super::{Registry, Value as MetricValue};
 use crate::metrics::families;
 
 /// A snapshot of all series, grouped by metric family.
@@ -59,7 +59,7 @@ impl Registry {
     }
 }
 
-impl Counted {
+impl MetricValue {
     fn sample(&self) -> Value {
         match self {
             Self::Counter(number) => Value::Integer(number.load(Relaxed)),
