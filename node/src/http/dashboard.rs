@@ -15,14 +15,14 @@ const FILES: [(&str, &str, &str); 13] = [
     ("/dashboard/icon.svg", "image/svg+xml", include_str!("dashboard/icon.svg")),
     ("/dashboard/main.js", JAVASCRIPT, include_str!("dashboard/main.js")),
     ("/dashboard/api.js", JAVASCRIPT, include_str!("dashboard/api.js")),
-    ("/dashboard/ask.js", JAVASCRIPT, include_str!("dashboard/ask.js")),
+    ("/dashboard/actions.js", JAVASCRIPT, include_str!("dashboard/actions.js")),
     ("/dashboard/dom.js", JAVASCRIPT, include_str!("dashboard/dom.js")),
     ("/dashboard/feed.js", JAVASCRIPT, include_str!("dashboard/feed.js")),
     ("/dashboard/model.js", JAVASCRIPT, include_str!("dashboard/model.js")),
-    ("/dashboard/parts.js", JAVASCRIPT, include_str!("dashboard/parts.js")),
-    ("/dashboard/reach.js", JAVASCRIPT, include_str!("dashboard/reach.js")),
+    ("/dashboard/components.js", JAVASCRIPT, include_str!("dashboard/components.js")),
+    ("/dashboard/reachability.js", JAVASCRIPT, include_str!("dashboard/reachability.js")),
     ("/dashboard/regions.js", JAVASCRIPT, include_str!("dashboard/regions.js")),
-    ("/dashboard/sheet.js", JAVASCRIPT, include_str!("dashboard/sheet.js")),
+    ("/dashboard/app_detail.js", JAVASCRIPT, include_str!("dashboard/app_detail.js")),
 ];
 
 pub(super) fn router() -> Router {

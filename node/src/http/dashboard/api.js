@@ -1,4 +1,4 @@
-// Talks to the node that served the page. A token is kept by this tab alone.
+// API client for the node that served the page. The token is stored for this tab only.
 
 const KEY = "flotilla-token";
 const RETRY_MS = 1000;
@@ -9,90 +9,90 @@ export const token = {
   forget: () => sessionStorage.removeItem(KEY),
 };
 
-/** The node has answered, and said no. */
-export class Refused extends Error {
+/** An error response from the node. */
+export class ApiError extends Error {
   constructor(status, problem) {
-    super(problem.message || `the node answered with status ${status}`);
+    super(problem.message || `the node responded with status ${status}`);
     this.status = status;
     this.code = problem.code ?? "";
     this.help = problem.help ?? "";
   }
 
-  /** Whether another token would help. */
-  get asksWho() {
+  /** Whether the request failed for lack of a valid token. */
+  get needsToken() {
     return this.status === 401 || this.code === "E0610" || this.code === "E0608";
   }
 }
 
-async function send(verb, path, more) {
-  const headers = { ...more.headers };
+async function send(method, path, options) {
+  const headers = { ...options.headers };
   if (token.get()) headers.authorization = `Bearer ${token.get()}`;
-  const answer = await fetch(path, { method: verb, cache: "no-store", ...more, headers });
-  if (!answer.ok) throw new Refused(answer.status, await answer.json().catch(() => ({})));
-  return answer;
+  const response = await fetch(path, { method, cache: "no-store", ...options, headers });
+  if (!response.ok) throw new ApiError(response.status, await response.json().catch(() => ({})));
+  return response;
 }
 
-export async function ask(verb, path, body) {
-  const more = body === undefined ? {} : { body: JSON.stringify(body), headers: { "content-type": "application/json" } };
-  return (await send(verb, path, more)).json();
+export async function request(method, path, body) {
+  const options = body === undefined ? {} : { body: JSON.stringify(body), headers: { "content-type": "application/json" } };
+  return (await send(method, path, options)).json();
 }
 
-/** What is followed, by marks that make each path unique. One connection has it all, because browsers have few. */
-const followed = new Map();
-let marks = 0;
+/** Active subscriptions by unique key. All share one connection, because browsers limit connections per origin. */
+const subscriptions = new Map();
+let lastKey = 0;
 let connection = new AbortController();
-let lose = () => {};
+let disconnectListener = () => {};
 
-/** `listener(error)` is called whenever the connection breaks. */
-export function whenLost(listener) {
-  lose = listener;
+/** Registers `listener(error)`, which is called whenever the connection fails. */
+export function onDisconnect(listener) {
+  disconnectListener = listener;
 }
 
-/** Calls `heard(value, problem)` for each message of a path until `signal` fires, and goes on where it was after a break. */
-export function follow(path, signal, heard) {
-  const mark = `${path}#${++marks}`;
-  followed.set(mark, { heard, place: "" });
-  signal?.addEventListener("abort", () => followed.delete(mark) && connect());
+/** Calls `onMessage(value, problem)` for each message of `path` until `signal` aborts. Resumes after a reconnect. */
+export function subscribe(path, signal, onMessage) {
+  const key = `${path}#${++lastKey}`;
+  subscriptions.set(key, { onMessage, cursor: "" });
+  signal?.addEventListener("abort", () => subscriptions.delete(key) && connect());
   connect();
 }
 
-/** Anew, with what is followed now. */
+/** Reconnects with the current subscriptions. */
 function connect() {
   connection.abort();
   connection = new AbortController();
   const { signal } = connection;
-  // Those that are followed in the same moment share the beginning.
-  queueMicrotask(() => !signal.aborted && followed.size && listen(signal));
+  // Subscriptions that are added in the same tick share one request.
+  queueMicrotask(() => !signal.aborted && subscriptions.size && listen(signal));
 }
 
 async function listen(signal) {
-  const all = [...followed];
-  const query = all.map(([mark]) => `of=${encodeURIComponent(mark)}`).join("&");
+  const all = [...subscriptions];
+  const query = all.map(([key]) => `of=${encodeURIComponent(key)}`).join("&");
   while (!signal.aborted) {
     try {
-      const places = all.map(([, { place }], number) => place && `${number}:${place}`).filter(Boolean);
+      const cursors = all.map(([, { cursor }], index) => cursor && `${index}:${cursor}`).filter(Boolean);
       const headers = { accept: "text/event-stream" };
-      if (places.length) headers["last-event-id"] = places.join(",");
-      const answer = await send("GET", `/v1/watch?${query}`, { headers, signal });
-      for await (const { id, data } of eventsOf(answer.body)) {
+      if (cursors.length) headers["last-event-id"] = cursors.join(",");
+      const response = await send("GET", `/v1/watch?${query}`, { headers, signal });
+      for await (const { id, data } of parseEvents(response.body)) {
         for (const part of id.split(",").filter(Boolean)) {
-          const [number, place] = part.split(":");
-          all[number][1].place = place;
+          const [index, cursor] = part.split(":");
+          all[index][1].cursor = cursor;
         }
         const { of, value, problem } = JSON.parse(data);
-        if (value || problem) followed.get(of)?.heard(value, problem);
+        if (value || problem) subscriptions.get(of)?.onMessage(value, problem);
       }
     } catch (error) {
       if (signal.aborted) return;
-      lose(error);
-      if (error instanceof Refused && error.asksWho) return;
+      disconnectListener(error);
+      if (error instanceof ApiError && error.needsToken) return;
     }
-    await new Promise((done) => setTimeout(done, RETRY_MS));
+    await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
   }
 }
 
-/** Server-sent events, as the HTML standard has them. The browser's own reader cannot send a token. */
-async function* eventsOf(body) {
+/** Parses server-sent events (HTML standard). `EventSource` cannot send an Authorization header. */
+async function* parseEvents(body) {
   const reader = body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = "";
   for (;;) {
@@ -104,9 +104,9 @@ async function* eventsOf(body) {
     for (const text of events) {
       const event = { id: "", data: "" };
       for (const line of text.split("\n")) {
-        const [, name, said] = /^(\w+): ?(.*)$/.exec(line) ?? [];
-        if (name === "data") event.data += said;
-        else if (name === "id") event.id = said;
+        const [, name, fieldValue] = /^(\w+): ?(.*)$/.exec(line) ?? [];
+        if (name === "data") event.data += fieldValue;
+        else if (name === "id") event.id = fieldValue;
       }
       if (event.data) yield event;
     }

@@ -1,68 +1,68 @@
-// Regions side by side, each judged as its own page judges it.
+// Shows regions side by side. Each region's status is computed as on its own dashboard.
 
-import { ask } from "./api.js";
-import { at, h, keyed, put, say } from "./dom.js";
-import { Traffic, number, share, verdict } from "./model.js";
+import { request } from "./api.js";
+import { byId, h, renderList, setAttributes, setText } from "./dom.js";
+import { Traffic, formatNumber, formatPercent, overallStatus } from "./model.js";
 
-const ASK_EVERY_MS = 5000;
-const TONES = { calm: "good", morning: "wait", now: "bad", lost: "bad" };
+const POLL_INTERVAL_MS = 5000;
+const TONES = { ok: "good", warning: "wait", critical: "bad", lost: "bad" };
 
 let others = [];
-let next = 0;
+let pollTimer = 0;
 
-/** Asks for the other regions again and again, unless there are none, and calls `draw` after each answer. */
-export async function startRegions(draw) {
+/** Polls the other regions, unless there are none, and calls `render` after each response. */
+export async function startRegions(render) {
   try {
-    others = (await ask("GET", "/v1/regions")).regions.map(judge);
+    others = (await request("GET", "/v1/regions")).regions.map(regionStatus);
     if (!others.length) return;
   } catch (error) {
     others = others.map((region) => unknown(region, error.message));
   } finally {
-    draw();
+    render();
   }
-  clearTimeout(next);
-  next = setTimeout(startRegions, ASK_EVERY_MS, draw);
+  clearTimeout(pollTimer);
+  pollTimer = setTimeout(startRegions, POLL_INTERVAL_MS, render);
 }
 
 export const hasRegions = () => others.length > 0;
 
-/** `own`: the name, the traffic and the verdict of the region that serves the page. */
-export function drawRegions(own) {
-  at("regions-part").hidden = others.length === 0;
-  keyed(at("regions"), others.length ? [own, ...others] : [], ({ name, url }) => `${name} ${url}`, regionPart);
+/** `local`: the name, traffic and status of the region that serves the page. */
+export function renderRegions(local) {
+  byId("regions-part").hidden = others.length === 0;
+  renderList(byId("regions"), others.length ? [local, ...others] : [], ({ name, url }) => `${name} ${url}`, regionCard);
 }
 
-const unknown = ({ name, url }, summary) => ({ name, url, level: "lost", headline: "Nothing is known", summary, reasons: [] });
+const unknown = ({ name, url }, summary) => ({ name, url, level: "lost", headline: "Status unknown", summary, reasons: [] });
 
-function judge(region) {
+function regionStatus(region) {
   if (region.problem) return unknown(region, region.problem);
   try {
     const { name, url, cluster, apps: { apps }, rollouts: { rollouts } } = region;
     const traffic = new Traffic();
     traffic.add(region.traffic);
-    return { name, url, traffic, ...verdict({ cluster, apps, rollouts, traffic, leaderlessMs: 0 }) };
+    return { name, url, traffic, ...overallStatus({ cluster, apps, rollouts, traffic, leaderlessMs: 0 }) };
   } catch {
-    return unknown(region, "what answers there is no dashboard of a fleet");
+    return unknown(region, "the response is not from a Flotilla dashboard");
   }
 }
 
-function load(traffic) {
+function trafficSummary(traffic) {
   const apps = [...traffic.apps.keys()].map((app) => traffic.of(app));
   const rate = apps.reduce((all, app) => all + app.rate, 0);
-  const failing = apps.reduce((all, app) => all + app.rate * app.share, 0);
-  return rate ? `${number(rate)} requests /s, ${share(failing / rate)} fail` : "No requests";
+  const failing = apps.reduce((all, app) => all + app.rate * app.errorRate, 0);
+  return rate ? `${formatNumber(rate)} requests/s, ${formatPercent(failing / rate)} errors` : "No requests";
 }
 
-function regionPart({ name, url }) {
-  const [state, why, foot] = [h("p"), h("p.facts"), h("span")];
-  const way = url ? h("a.leads", { href: url, "aria-label": `Open ${name}` }, "open") : h("span.leads", null, "this page");
-  const header = h("header", null, h("span.dot"), h("strong", null, name), way);
-  const node = h("li.card.node", { "data-region": name }, header, state, why, h("div.foot", null, foot));
-  const show = ({ level, headline, summary, reasons, traffic }) => {
-    put(node, { "data-tone": TONES[level] });
-    say(state, headline);
-    say(why, reasons[0]?.text ?? summary);
-    say(foot, traffic ? load(traffic) : url);
+function regionCard({ name, url }) {
+  const [state, reason, foot] = [h("p"), h("p.facts"), h("span")];
+  const link = url ? h("a.leads", { href: url, "aria-label": `Open ${name}` }, "open") : h("span.leads", null, "this page");
+  const header = h("header", null, h("span.dot"), h("strong", null, name), link);
+  const node = h("li.card.node", { "data-region": name }, header, state, reason, h("div.foot", null, foot));
+  const update = ({ level, headline, summary, reasons, traffic }) => {
+    setAttributes(node, { "data-tone": TONES[level] });
+    setText(state, headline);
+    setText(reason, reasons[0]?.text ?? summary);
+    setText(foot, traffic ? trafficSummary(traffic) : url);
   };
-  return { node, show };
+  return { node, update };
 }
