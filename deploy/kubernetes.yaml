@@ -1,8 +1,8 @@
-# Three nodes as a StatefulSet. The image is what `deploy/package image` makes, in a registry of yours.
+# Three nodes as a StatefulSet. Build the image with `deploy/package image` and push it to your registry.
 #   kubectl apply -f deploy/kubernetes.yaml
 #   kubectl exec flotilla-0 -- /flotilla cluster init --name fra
 #   kubectl exec -i flotilla-0 -- /flotilla app apply -f - < web.toml
-# Pods are ready when the cluster is there. An app that listens on port 8080 is then at port 80 of the service `web`.
+# Pods become ready once the cluster exists. An app on port 8080 is then available on port 80 of the service `web`.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -16,7 +16,7 @@ data:
     [join]
     addresses = ["flotilla-0.flotilla:7400", "flotilla-1.flotilla:7400", "flotilla-2.flotilla:7400"]
 ---
-# Names by which nodes find each other, also before they are ready.
+# DNS names for peer discovery, published even before the pods are ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -35,7 +35,7 @@ metadata:
   name: web
 spec:
   type: LoadBalancer
-  # Apps see the address of the client.
+  # Preserves the client address for apps.
   externalTrafficPolicy: Local
   selector: { app: flotilla }
   ports:
@@ -48,7 +48,7 @@ metadata:
 spec:
   serviceName: flotilla
   replicas: 3
-  # None of them is ready before all are there.
+  # No pod becomes ready until all of them have started.
   podManagementPolicy: Parallel
   selector:
     matchLabels: { app: flotilla }

@@ -1,10 +1,10 @@
-# Three nodes behind one address, as plain TCP: HTTP and TLS pass through to the apps. Clients come in on
-# port 8080. Which nodes serve the app `web` the fleet tells, after `flotilla balancer add envoy mesh --port 7403`;
-# copy the listener and the cluster `web` for each port. Check after changes: envoy --mode validate -c envoy.yaml
+# Three nodes behind one address, as plain TCP: HTTP and TLS pass through to the apps. Clients connect to port 8080.
+# After `flotilla balancer add envoy mesh --port 7403`, the fleet publishes the nodes that serve the app `web`. Copy the
+# listener and the cluster `web` for each port. Check after changes: `envoy --mode validate -c envoy.yaml`
 #
-# The apps see who the client is, by the PROXY header of the cluster's transport_socket. The app has to take it (web.toml):
+# The cluster's transport_socket passes the client address in a PROXY header. The app must accept it (web.toml):
 # listen = [{ port = 8080, protocol = "http", proxy_protocol = "accept", trusted_proxies = ["10.0.0.9"] }]
-# An app without proxy_protocol would take the header for a request: for such a one take the transport_socket away.
+# An app without proxy_protocol would parse the header as a request: remove the transport_socket for such an app.
 node: { id: edge-1, cluster: edge }
 
 admin:
@@ -29,7 +29,7 @@ static_resources:
           cluster: web
           # Longer than the apps' own timeouts.tcp_idle, so that the fleet decides when a session is idle.
           idle_timeout: 900s
-          # A connection that one node refuses goes to another, before the client sees anything.
+          # If a node refuses a connection, it is retried on another node, transparently to the client.
           max_connect_attempts: 3
 
   clusters:
@@ -38,7 +38,7 @@ static_resources:
     lb_policy: LEAST_REQUEST
     connect_timeout: 2s
     eds_cluster_config: { service_name: web, eds_config: { ads: {}, resource_api_version: V3 } }
-    # Else Envoy sends to nodes that drain or are down as soon as fewer than half of them are healthy.
+    # Otherwise Envoy's panic mode sends traffic to draining or failed nodes once fewer than half are healthy.
     common_lb_config: { healthy_panic_threshold: { value: 0 } }
     transport_socket:
       name: envoy.transport_sockets.upstream_proxy_protocol
@@ -50,7 +50,7 @@ static_resources:
           typed_config:
             "@type": type.googleapis.com/envoy.extensions.transport_sockets.raw_buffer.v3.RawBuffer
 
-  # Every node answers; one that does not lead passes the stream on.
+  # Any node accepts the xDS stream; followers forward it to the leader.
   - name: fleet
     type: STATIC
     connect_timeout: 1s

@@ -1,9 +1,9 @@
-# `promtool test rules rules.test.yaml`: each alert comes when it should, and not in a healthy fleet.
+# `promtool test rules rules.test.yaml`: each alert fires when it should, and none fires in a healthy fleet.
 rule_files: [rules.yaml]
 evaluation_interval: 15s
 
 tests:
-  - name: a healthy region is quiet, and so is a node that is all there is
+  - name: no alerts fire for a healthy region or a single-node cluster
     interval: 15s
     input_series:
       - { series: 'up{job="flotilla",instance="n1",region="fra"}', values: 1x400 }
@@ -59,13 +59,13 @@ tests:
         alertname: FlotillaNodeDown
         exp_alerts:
           - exp_labels: { severity: critical, job: flotilla, instance: n3, region: fra }
-            exp_annotations: { summary: node n3 does not answer, runbook: docs/operations.md#replace-a-failed-node }
+            exp_annotations: { summary: node n3  is unreachable, runbook: docs/operations.md#replace-a-failed-node }
       - eval_time: 5m
         alertname: FlotillaQuorumAtRisk
         exp_alerts:
           - exp_labels: { severity: warning, region: fra }
             exp_annotations:
-              summary: "region fra can lose no further voter: 2 are left"
+              summary: "region fra cannot tolerate another voter failure: 2 are left"
               runbook: docs/operations.md#replace-a-failed-node
       - { eval_time: 10m, alertname: FlotillaNoLeader, exp_alerts: [] }
       - eval_time: 11m
@@ -73,10 +73,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, region: fra }
             exp_annotations:
-              summary: "no leader in region fra: traffic goes on, and nothing can be changed"
+              summary: "no leader in region fra: traffic is still served, but changes are blocked"
               runbook: docs/backup.md#temporary-loss-of-quorum
 
-  - name: a node is behind, its disk fills up and then takes nothing more
+  - name: a node lags, and its disk fills up and then rejects writes
     interval: 1m
     input_series:
       - { series: 'flotilla_raft_log_index{instance="n1",region="fra"}', values: 1000x480 }
@@ -90,7 +90,7 @@ tests:
         alertname: FlotillaApplyLag
         exp_alerts:
           - exp_labels: { severity: warning, instance: n2, region: fra }
-            exp_annotations: { summary: n2 is 200 changes behind, runbook: docs/troubleshooting.md#a-node-is-unhealthy }
+            exp_annotations: { summary: n2 is 200 log entries behind, runbook: docs/troubleshooting.md#a-node-is-unhealthy }
       - { eval_time: 390m, alertname: FlotillaLeaderFlapping, exp_alerts: [] }
       - eval_time: 420m
         alertname: FlotillaLeaderFlapping
@@ -104,7 +104,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, instance: n2, region: fra }
             exp_annotations:
-              summary: the disk of n2 is full in three days if it goes on like this
+              summary: the disk of n2 is predicted to be full within three days
               runbook: docs/troubleshooting.md#a-disk-is-full-read-only-or-failing
       - { eval_time: 390m, alertname: FlotillaStoreStuck, exp_alerts: [] }
       - eval_time: 420m
@@ -112,10 +112,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, instance: n2, region: fra }
             exp_annotations:
-              summary: the disk of n2 is full or fails; what it serves it serves on
+              summary: the disk of n2 is full or failing; the node keeps serving its current configuration
               runbook: docs/troubleshooting.md#a-disk-is-full-read-only-or-failing
 
-  - name: an app fails at its targets, in a rollout that stands still, and cuts sessions
+  - name: an app has failing targets, a stalled rollout and force-closed sessions
     interval: 15s
     input_series:
       - { series: 'flotilla_http_requests_total{instance="n1",region="fra",app="web",code_class="2xx"}', values: 0+90x100 }
@@ -138,14 +138,14 @@ tests:
         alertname: FlotillaNoHealthyTargets
         exp_alerts:
           - exp_labels: { severity: critical, instance: n1, app: web }
-            exp_annotations: { summary: "web has no healthy target, as n1 sees it", runbook: docs/troubleshooting.md#a-target-gets-no-traffic }
+            exp_annotations: { summary: "web has no healthy target on n1", runbook: docs/troubleshooting.md#a-target-gets-no-traffic }
       - { eval_time: 10m, alertname: FlotillaRolloutStuck, exp_alerts: [] }
       - eval_time: 12m
         alertname: FlotillaRolloutStuck
         exp_alerts:
           - exp_labels: { severity: warning, instance: n1, region: fra, app: web }
             exp_annotations:
-              summary: "the rollout of web has not moved for ten minutes: see `flotilla rollout status`"
+              summary: "the rollout of web has made no progress for ten minutes: see `flotilla rollout status`"
               runbook: docs/troubleshooting.md#a-rollout-is-stuck-or-fails
       - { eval_time: 9m, alertname: FlotillaDrainForced, exp_alerts: [] }
       - eval_time: 12m
@@ -153,24 +153,24 @@ tests:
         exp_alerts:
           - exp_labels: { severity: info, instance: n1, region: fra, app: web }
             exp_annotations:
-              summary: "web: sessions were cut because they outlasted `rollout.drain`"
+              summary: "web: sessions were force-closed because they exceeded `rollout.drain`"
               runbook: docs/guarantees.md#configuration-changes-drop-no-traffic
       - eval_time: 12m
         alertname: FlotillaConfigRefused
         exp_alerts:
           - exp_labels: { severity: warning, instance: n1, region: fra }
             exp_annotations:
-              summary: "n1 could not serve what the fleet asks of it: see `flotilla rollout status`"
+              summary: "n1 failed to apply its configuration: see `flotilla rollout status`"
               runbook: docs/troubleshooting.md#a-rollout-is-stuck-or-fails
       - eval_time: 12m
         alertname: FlotillaBalancerOutOfSync
         exp_alerts:
           - exp_labels: { severity: warning, instance: n1, region: fra, balancer: edge }
             exp_annotations:
-              summary: "load balancer edge does not have what it should: see `flotilla balancer describe`"
+              summary: "load balancer edge is out of sync: see `flotilla balancer describe`"
               runbook: docs/troubleshooting.md#a-load-balancer-is-out-of-sync
 
-  - name: a certificate runs out, and so do files and memory
+  - name: a certificate is about to expire, and file descriptors and memory run out
     interval: 1m
     input_series:
       - { series: 'flotilla_tls_certificate_not_after_timestamp_seconds{instance="n1",region="fra",certificate="web"}', values: 608400x150 }
@@ -194,21 +194,21 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, region: fra }
             exp_annotations:
-              summary: "2 certificates fail to be renewed: see `flotilla cert list`"
+              summary: "2 certificates failed to renew: see `flotilla cert list`"
               runbook: docs/troubleshooting.md#tls-handshakes-fail-or-a-certificate-is-missing
       - eval_time: 10m
         alertname: FlotillaFilesExhausted
         exp_alerts:
           - exp_labels: { severity: warning, job: flotilla, instance: n1, region: fra }
             exp_annotations:
-              summary: n1 has 90% of the files open that it may have
+              summary: n1 is using 90% of its file descriptor limit
               runbook: docs/production.md#kernel-settings-sysctl
       - eval_time: 10m
         alertname: FlotillaOverloaded
         exp_alerts:
           - exp_labels: { severity: critical, instance: n1, region: fra }
             exp_annotations:
-              summary: n1 turns new connections away for want of memory
+              summary: n1 is low on memory and is rejecting new connections
               runbook: docs/troubleshooting.md#a-node-is-unhealthy
 
   - name: an alarm on one node is an alert for its region
@@ -223,5 +223,5 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, region: fra }
             exp_annotations:
-              summary: replicas in region fra disagree, or a node has set aside changes that the cluster lacks
+              summary: replicas in region fra have diverged, or a node has set aside changes that the cluster lacks
               runbook: docs/backup.md#alarms

@@ -1,5 +1,5 @@
-# Alerts for Prometheus; `promtool test rules rules.test.yaml` tests them. `runbook` names what to read.
-# Regions are told apart by the label that `flotilla lb export prometheus-sd` gives to its targets.
+# Prometheus alerts; test them with `promtool test rules rules.test.yaml`. `runbook` links to the relevant docs. Regions
+# are distinguished by the label that `flotilla lb export prometheus-sd` adds to its targets.
 groups:
   - name: flotilla.fleet
     rules:
@@ -8,23 +8,23 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "node {{ $labels.instance }} does not answer"
+          summary: "node {{ $labels.instance }}  is unreachable"
           runbook: docs/operations.md#replace-a-failed-node
       - alert: FlotillaNoLeader
         expr: max by (region) (flotilla_raft_has_leader) == 0
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: "no leader in region {{ $labels.region }}: traffic goes on, and nothing can be changed"
+          summary: "no leader in region {{ $labels.region }}: traffic is still served, but changes are blocked"
           runbook: docs/backup.md#temporary-loss-of-quorum
       - alert: FlotillaClusterAlarm
         expr: max by (region) (flotilla_cluster_alarms) > 0
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: "replicas in region {{ $labels.region }} disagree, or a node has set aside changes that the cluster lacks"
+          summary: "replicas in region {{ $labels.region }} have diverged, or a node has set aside changes that the cluster lacks"
           runbook: docs/backup.md#alarms
-      # Members that are gone have no series any more.
+      # Members that are down no longer export any series.
       - alert: FlotillaQuorumAtRisk
         expr: |
           count by (region) (flotilla_raft_voter == 1) <= floor(max by (region) (flotilla_raft_voters) / 2) + 1
@@ -32,7 +32,7 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "region {{ $labels.region }} can lose no further voter: {{ $value }} are left"
+          summary: "region {{ $labels.region }} cannot tolerate another voter failure: {{ $value }} are left"
           runbook: docs/operations.md#replace-a-failed-node
       - alert: FlotillaLeaderFlapping
         expr: max by (region) (increase(flotilla_raft_leader_changes_total[1h])) > 3
@@ -45,14 +45,14 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} is {{ $value }} changes behind"
+          summary: "{{ $labels.instance }} is {{ $value }} log entries behind"
           runbook: docs/troubleshooting.md#a-node-is-unhealthy
       - alert: FlotillaStoreStuck
         expr: flotilla_store_takes_changes == 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "the disk of {{ $labels.instance }} is full or fails; what it serves it serves on"
+          summary: "the disk of {{ $labels.instance }} is full or failing; the node keeps serving its current configuration"
           runbook: docs/troubleshooting.md#a-disk-is-full-read-only-or-failing
       - alert: FlotillaStoreGrowth
         # A node that has just started has no trend.
@@ -60,20 +60,20 @@ groups:
         for: 1h
         labels: { severity: warning }
         annotations:
-          summary: "the disk of {{ $labels.instance }} is full in three days if it goes on like this"
+          summary: "the disk of {{ $labels.instance }} is predicted to be full within three days"
           runbook: docs/troubleshooting.md#a-disk-is-full-read-only-or-failing
       - alert: FlotillaConfigRefused
         expr: increase(flotilla_config_apply_failures_total[10m]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} could not serve what the fleet asks of it: see `flotilla rollout status`"
+          summary: "{{ $labels.instance }} failed to apply its configuration: see `flotilla rollout status`"
           runbook: docs/troubleshooting.md#a-rollout-is-stuck-or-fails
       - alert: FlotillaBalancerOutOfSync
         expr: flotilla_balancer_in_sync == 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "load balancer {{ $labels.balancer }} does not have what it should: see `flotilla balancer describe`"
+          summary: "load balancer {{ $labels.balancer }} is out of sync: see `flotilla balancer describe`"
           runbook: docs/troubleshooting.md#a-load-balancer-is-out-of-sync
 
   - name: flotilla.traffic
@@ -94,22 +94,22 @@ groups:
         for: 15s
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.app }} has no healthy target, as {{ $labels.instance }} sees it"
+          summary: "{{ $labels.app }} has no healthy target on {{ $labels.instance }}"
           runbook: docs/troubleshooting.md#a-target-gets-no-traffic
       - alert: FlotillaRolloutStuck
         expr: flotilla_rollout_in_progress == 1 and time() - flotilla_rollout_last_progress_timestamp_seconds > 600
         labels: { severity: warning }
         annotations:
-          summary: "the rollout of {{ $labels.app }} has not moved for ten minutes: see `flotilla rollout status`"
+          summary: "the rollout of {{ $labels.app }} has made no progress for ten minutes: see `flotilla rollout status`"
           runbook: docs/troubleshooting.md#a-rollout-is-stuck-or-fails
       - alert: FlotillaDrainForced
         expr: increase(flotilla_listener_drain_forced_total[10m]) > 0
         labels: { severity: info }
         annotations:
-          summary: "{{ $labels.app }}: sessions were cut because they outlasted `rollout.drain`"
+          summary: "{{ $labels.app }}: sessions were force-closed because they exceeded `rollout.drain`"
           runbook: docs/guarantees.md#configuration-changes-drop-no-traffic
       - alert: FlotillaCertificateExpiry
-        # Certificates with a short life are renewed when a third of it is left.
+        # Short-lived certificates are renewed when a third of their lifetime is left.
         expr: |
           flotilla_tls_certificate_not_after_timestamp_seconds - time() < 14 * 86400
           unless flotilla_tls_certificate_not_after_timestamp_seconds - time()
@@ -124,7 +124,7 @@ groups:
         for: 1h
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value }} certificates fail to be renewed: see `flotilla cert list`"
+          summary: "{{ $value }} certificates failed to renew: see `flotilla cert list`"
           runbook: docs/troubleshooting.md#tls-handshakes-fail-or-a-certificate-is-missing
 
   - name: flotilla.process
@@ -134,12 +134,12 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of the files open that it may have"
+          summary: "{{ $labels.instance }} is using {{ $value | humanizePercentage }} of its file descriptor limit"
           runbook: docs/production.md#kernel-settings-sysctl
       - alert: FlotillaOverloaded
         expr: flotilla_overloaded == 1
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} turns new connections away for want of memory"
+          summary: "{{ $labels.instance }} is low on memory and is rejecting new connections"
           runbook: docs/troubleshooting.md#a-node-is-unhealthy
