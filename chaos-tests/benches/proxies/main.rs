@@ -97,6 +97,9 @@ fn main() -> ExitCode {
         let program = std::env::current_exe().unwrap();
         let mut pinned = Command::new("taskset");
         pinned.args(["-c", "1"]).arg(program).args(std::env::args_os().skip(1)).env(PINNED_VARIABLE, "1");
+        // The system's configuration may prefer a slower key exchange than X25519, the default of OpenSSL, which would
+        // burden only the proxies that use OpenSSL.
+        pinned.env("OPENSSL_CONF", "/dev/null");
         return if pinned.status().unwrap().success() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
     match &args.rows[..] {
