@@ -13,7 +13,7 @@ use crate::{
     AcmeChallenges, Endpoints, GenerationStats, InheritedPort, ProbeListener, ProbeListenerError, Proxy,
     Weights,
     config::{Protocol, TransportProtocol},
-    upstream::{EndpointSet, Layout},
+    upstream::{EndpointSet, balance::Layout},
 };
 
 pub(crate) mod certificate {
