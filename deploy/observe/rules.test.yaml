@@ -13,7 +13,7 @@ tests:
       - { series: 'flotilla_raft_leader_changes_total{instance="n1",region="fra"}', values: 1x400 }
       - { series: 'flotilla_raft_log_index{instance="n1",region="fra"}', values: 1000x400 }
       - { series: 'flotilla_raft_applied_index{instance="n1",region="fra"}', values: 950x400 }
-      - { series: 'flotilla_store_takes_changes{instance="n1",region="fra"}', values: 1x400 }
+      - { series: 'flotilla_store_writable{instance="n1",region="fra"}', values: 1x400 }
       - { series: 'flotilla_store_free_bytes{instance="n1",region="fra"}', values: 100000000000x400 }
       - { series: 'flotilla_config_apply_failures_total{instance="n1",region="fra"}', values: 2x400 }
       - { series: 'flotilla_balancer_in_sync{instance="n1",region="fra",balancer="edge"}', values: 1x400 }
@@ -84,7 +84,7 @@ tests:
       - { series: 'flotilla_raft_applied_index{instance="n2",region="fra"}', values: 800x480 }
       - { series: 'flotilla_raft_leader_changes_total{instance="n1",region="fra"}', values: 0x400 1 2 3 4 5 6x60 }
       - { series: 'flotilla_store_free_bytes{instance="n2",region="fra"}', values: 1000000000-1000000x480 }
-      - { series: 'flotilla_store_takes_changes{instance="n2",region="fra"}', values: 1x400 0x80 }
+      - { series: 'flotilla_store_writable{instance="n2",region="fra"}', values: 1x400 0x80 }
     alert_rule_test:
       - eval_time: 5m
         alertname: FlotillaApplyLag

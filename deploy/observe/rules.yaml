@@ -48,7 +48,7 @@ groups:
           summary: "{{ $labels.instance }} is {{ $value }} log entries behind"
           runbook: docs/troubleshooting.md#a-node-is-unhealthy
       - alert: FlotillaStoreStuck
-        expr: flotilla_store_takes_changes == 0
+        expr: flotilla_store_writable == 0
         for: 1m
         labels: { severity: critical }
         annotations:

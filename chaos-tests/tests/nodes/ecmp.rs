@@ -157,7 +157,7 @@ async fn start_fleet(network: &Network) -> TestFleet {
         fleet.node_mut(node).start().await;
     }
     // The test connects from outside the nodes' namespaces without credentials, so mTLS is off.
-    fleet.cli_at(0, ["cluster", "init", "--name", "test", "--open"]).await.assert_exit(0);
+    fleet.cli_at(0, ["cluster", "init", "--name", "test", "--insecure"]).await.assert_exit(0);
     for node in 1..NODES {
         fleet.join(node, 0).await;
     }

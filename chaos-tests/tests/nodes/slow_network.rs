@@ -93,7 +93,7 @@ async fn a_large_snapshot_does_not_time_out_on_a_slow_link() {
         return;
     }
     let mut fleet = start_nodes(1).await;
-    fleet.cli(["cluster", "init", "--open"]).await.assert_exit(0);
+    fleet.cli(["cluster", "init", "--insecure"]).await.assert_exit(0);
     let echo = origin::Echo::start_at("echo", (TEST_HOST, 0).into()).unwrap();
     fleet.apply(&large_app(&echo)).await.assert_exit(0);
     // The log is compacted into a snapshot after 4,096 entries, and a rejected change also adds an entry.

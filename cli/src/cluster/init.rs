@@ -24,25 +24,29 @@ use crate::{
 #[command(after_help = "Examples:
   flotilla cluster init --name fra
   flotilla --addr 10.0.0.1 cluster init
-  flotilla cluster init --open                insecure: anyone who can reach the nodes has full access")]
+  flotilla cluster init --insecure            no mTLS: anyone who can reach the nodes has full access")]
 pub(crate) struct Args {
     /// Name of the cluster, usually its region
     #[arg(long, default_value = "flotilla")]
     name: String,
     /// Create an insecure cluster, without mTLS: anyone who can reach its nodes has full access
     #[arg(long)]
+    insecure: bool,
+    /// Former name of --insecure
+    #[arg(long)]
     open: bool,
     /// How long the nodes in the first node's `[join]` addresses may join without an invitation; 0s disables this
-    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = humantime::parse_duration, conflicts_with = "open")]
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = humantime::parse_duration, conflicts_with_all = ["insecure", "open"])]
     join_window: Duration,
 }
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let key = UserKey::generate()?;
+    let is_insecure = args.insecure || args.open;
     let request = InitRequest {
         name: args.name.clone(),
-        open: args.open,
-        public_key: if args.open { Vec::new() } else { key.public_key_der() },
+        open: is_insecure,
+        public_key: if is_insecure { Vec::new() } else { key.public_key_der() },
         join_window_ms: Some(u64::try_from(args.join_window.as_millis()).unwrap_or(u64::MAX)),
     };
     let client = Client::for_joining_node(globals.addresses());

@@ -192,13 +192,14 @@ impl Node {
     }
 }
 
-/// Maps a key of fproxy's JSON format to the corresponding field name.
+/// Maps an alias, such as a key of fproxy's JSON format, to the name of its field.
 fn resolve_alias(key: &str) -> &str {
     match key {
         "Apps" => "app",
         "Name" => "name",
         "Ports" => "listen",
         "Targets" => "targets",
+        "responses" => "answers",
         key => key,
     }
 }

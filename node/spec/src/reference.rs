@@ -202,8 +202,9 @@ mod tests {
             let children =
                 headers.iter().filter_map(|(_, other)| other.strip_prefix(table)?.strip_prefix('.'));
             shown.extend(children.map(|child| child.split('.').next().unwrap()));
-            // Capitalised fields are aliases for fproxy's format.
-            for field in expected.iter().filter(|field| !field.starts_with(char::is_uppercase)) {
+            // Capitalised fields are aliases for fproxy's format, and `answers` is shown as `responses`.
+            let is_alias = |field: &str| field.starts_with(char::is_uppercase) || field == "answers";
+            for field in expected.iter().filter(|field| !is_alias(field)) {
                 assert!(shown.contains(field), "[{table}] has `{field}`, which reference.toml does not show");
             }
         }

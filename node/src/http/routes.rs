@@ -68,7 +68,7 @@ pub(crate) fn route(method: Method) -> Option<Route> {
         Method::CertificatesRemoveCertificate => single(Delete, "/v1/certificates/{name}"),
         Method::CertificatesRenewCertificate => single(Post, "/v1/certificates/{name}/renew"),
         Method::CertificatesNameIssuer => single(Put, "/v1/acme"),
-        Method::CertificatesShowRoot => single(Get, "/v1/authority"),
+        Method::CertificatesShowRoot => single(Get, "/v1/ca"),
         Method::FleetListTargets => single(Get, "/v1/targets"),
         Method::FleetListPorts => single(Get, "/v1/ports"),
         Method::FleetListRollouts => single(Get, "/v1/rollouts"),
@@ -171,6 +171,8 @@ pub(crate) enum RouteError {
 pub(crate) fn find(http_method: &str, path: &str) -> Result<RouteMatch, RouteError> {
     // HEAD is routed like GET.
     let http_method = if http_method == "HEAD" { "GET" } else { http_method };
+    // The name of this route in version 0.2.
+    let path = if path == "/v1/authority" { "/v1/ca" } else { path };
     let mut allowed = Vec::new();
     for &method in Method::ALL {
         let Some(route) = route(method) else { continue };
@@ -221,6 +223,8 @@ mod tests {
             ("GET", "/v1/apps/web", Ok((Method::FleetDescribeApp, field("app", "web")))),
             ("POST", "/v1/apps/web/rollback", Ok((Method::FleetRollbackApp, field("app", "web")))),
             ("POST", "/v1/apps", Err(RouteError::MethodNotAllowed(vec!["GET", "PUT"]))),
+            ("GET", "/v1/ca", Ok((Method::CertificatesShowRoot, Vec::new()))),
+            ("GET", "/v1/authority", Ok((Method::CertificatesShowRoot, Vec::new()))),
             ("GET", "/v1/apps/", Err(RouteError::UnknownPath)),
             ("GET", "/v1/apps/web/", Err(RouteError::UnknownPath)),
             ("GET", "/v2/apps", Err(RouteError::UnknownPath)),

@@ -36,6 +36,10 @@ fn definition(table: &Table<'_>, tables: &[Table<'_>]) -> Value {
     }
     let mut properties = subtables(table.path, tables);
     properties.extend(table.fields.iter().map(|field| (field.name.to_owned(), property(field))));
+    // `app get` prints the former name.
+    if let Some(responses) = properties.get("responses").cloned() {
+        properties.insert("answers".to_owned(), responses);
+    }
     let required = table.fields.iter().filter(|field| field.kind == Kind::Required).map(|field| field.name);
     let long_form = json!({
         "type": "object",

@@ -43,7 +43,9 @@ pub struct Listen {
     pub redirect_https: RedirectHttps,
     /// Number of response datagrams expected from the target for each client datagram, for `udp`. Each datagram is then
     /// a separate request. 0 = unknown: all datagrams of a client belong to one session.
-    #[serde(default)]
+    ///
+    /// Written as `responses`. The released name `answers` is accepted too, and is the one that is serialised.
+    #[serde(default, alias = "responses")]
     pub answers: u32,
     /// Options of the listening sockets.
     #[serde(default)]

@@ -19,7 +19,7 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
                 validate_listener(&path, listen, findings);
             }
             Protocol::Tcp | Protocol::Http if listen.answers > 0 => {
-                let message = "`answers` applies only to UDP ports";
+                let message = "`responses` applies only to UDP ports";
                 findings
                     .add(&format!("{path}.answers"), CONTRADICTION, message)
                     .help("add `protocol = \"udp\"`");
@@ -82,7 +82,7 @@ fn validate_listener(path: &str, listen: &Listen, findings: &mut Findings) {
     reject("socket.keepalive", keepalive.is_some(), "there is no connection to keep alive");
     reject("socket.user_timeout", *user_timeout != default.user_timeout, "datagrams are not acknowledged");
     if *answers > MAX_ANSWERS {
-        let message = format!("`answers` is {answers}; the limit is {MAX_ANSWERS}");
+        let message = format!("`responses` is {answers}; the limit is {MAX_ANSWERS}");
         findings.add(&format!("{path}.answers"), TOO_LARGE, message);
     }
 }
