@@ -31,7 +31,7 @@ pub fn enter_namespace(commands: &str) -> bool {
         command.status().is_ok_and(|status| status.success())
     };
     if !run_in_namespace(&["ip", "link", "set", "lo", "up"]) {
-        eprintln!("SKIPPED: no network namespaces here");
+        flotilla_panics::skip("failed to create a network namespace");
         return false;
     }
     let program = env::current_exe().expect("failed to find the test binary");

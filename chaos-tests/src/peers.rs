@@ -32,18 +32,12 @@ pub fn python_with(name: &str) -> Option<PathBuf> {
 pub fn is_root() -> bool {
     let is_root = fs::metadata("/proc/self").is_ok_and(|process| process.uid() == 0);
     if !is_root {
-        assert!(!is_required(), "the test needs root, and FLOTILLA_REQUIRE=all");
-        eprintln!("SKIPPED: needs root");
+        flotilla_panics::skip("needs root");
     }
     is_root
 }
 
-fn is_required() -> bool {
-    env::var_os("FLOTILLA_REQUIRE").is_some_and(|required| required == "all")
-}
-
 /// Prints that the test is skipped because `name` is not installed; see [`program`].
 pub(crate) fn skip(name: &str) {
-    assert!(!is_required(), "`{name}` is not installed, and FLOTILLA_REQUIRE=all");
-    eprintln!("SKIPPED: `{name}` is not installed");
+    flotilla_panics::skip(&format!("`{name}` is not installed"));
 }

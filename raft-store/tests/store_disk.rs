@@ -116,11 +116,7 @@ impl Drop for SmallDisk {
 #[tokio::test]
 async fn a_full_disk_stops_the_store_and_loses_nothing() {
     let Some(disk) = SmallDisk::mount() else {
-        assert!(
-            std::env::var("FLOTILLA_REQUIRE").as_deref() != Ok("all"),
-            "needs root, to mount a small disk"
-        );
-        println!("SKIPPED: needs root");
+        flotilla_panics::skip("needs root, to mount a small disk");
         return;
     };
     let dir = disk.0.path().join("store");

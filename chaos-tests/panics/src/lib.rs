@@ -29,6 +29,10 @@ pub use flotilla_panics_macros::test;
 pub use tokio::test as tokio_test;
 pub use tokio::*;
 
+mod skip;
+
+pub use skip::skip;
+
 /// The environment variable with the file to which child processes append their panics.
 const FILE_VARIABLE: &str = "FLOTILLA_PANIC_FILE";
 /// The environment variable with the name of the test that has started a child process.

@@ -46,7 +46,9 @@ impl Network {
         match network.try_build() {
             Ok(()) => Some(network),
             Err(error) => {
-                eprintln!("SKIPPED: no network namespaces or no resilient groups of next hops here: {error}");
+                flotilla_panics::skip(&format!(
+                    "needs network namespaces and resilient next-hop groups: {error}"
+                ));
                 None
             }
         }

@@ -333,13 +333,11 @@ async fn every_app_serves_after_a_restart_or_an_upgrade_on_a_full_or_read_only_d
     deployment.assert_serves_until_rejoined(before).await;
 }
 
-/// `FLOTILLA_RELEASED_0_2` is the path of the version 0.2 binary.
 #[tokio::test]
+#[ignore = "needs the binary of version 0.2 in FLOTILLA_RELEASED_0_2"]
 async fn every_app_serves_after_an_upgrade_or_a_restart_from_version_0_2() {
-    let Some(released) = env::var_os("FLOTILLA_RELEASED_0_2").map(PathBuf::from) else {
-        eprintln!("SKIPPED: FLOTILLA_RELEASED_0_2 names no program");
-        return;
-    };
+    let released =
+        PathBuf::from(env::var_os("FLOTILLA_RELEASED_0_2").expect("FLOTILLA_RELEASED_0_2 is not set"));
     let links = tempfile::tempdir().unwrap();
     let link = links.path().join("flotilla");
     let point_to = |target: &Path| {

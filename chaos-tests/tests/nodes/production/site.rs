@@ -132,7 +132,7 @@ fn released() -> Option<PathBuf> {
     let program = PathBuf::from(env::var_os("FLOTILLA_RELEASED")?);
     let version = Command::new(&program).arg("--version").output().unwrap().stdout;
     if String::from_utf8_lossy(&version).contains(" 0.1.") {
-        eprintln!("SKIPPED: the upgrade from FLOTILLA_RELEASED, because version 0.1 has no `node upgrade`");
+        eprintln!("not upgrading from FLOTILLA_RELEASED: version 0.1 has no `node upgrade`");
         return None;
     }
     Some(program)

@@ -1,7 +1,7 @@
 //! Runs nodes and the CLI of a released version together with the current ones, under traffic and app changes.
 //!
-//! `FLOTILLA_RELEASED` is the path of the released binary; without it these tests are skipped, see `docs/development.md`.
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "tests print counts and skip notices")]
+//! `FLOTILLA_RELEASED` is the path of the released binary, see `docs/development.md`.
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "tests print counts")]
 
 use std::{
     collections::BTreeMap,
@@ -27,12 +27,8 @@ use tokio::task::JoinSet;
 
 use crate::PROGRAM;
 
-fn released_binary() -> Option<PathBuf> {
-    let program = env::var_os("FLOTILLA_RELEASED").map(PathBuf::from);
-    if program.is_none() {
-        eprintln!("SKIPPED: FLOTILLA_RELEASED names no program of a released version");
-    }
-    program
+fn released_binary() -> PathBuf {
+    env::var_os("FLOTILLA_RELEASED").expect("FLOTILLA_RELEASED must be the path of a released binary").into()
 }
 
 /// Starts three nodes of the released version, and forms a cluster with that version's CLI.
@@ -174,8 +170,9 @@ async fn assert_nodes_agree(fleet: &TestFleet, program: &Path) {
 }
 
 #[tokio::test]
+#[ignore = "needs a released binary in FLOTILLA_RELEASED"]
 async fn a_released_fleet_is_upgraded_node_by_node_while_it_serves_and_changes() {
-    let Some(old) = released_binary() else { return };
+    let old = released_binary();
     if !network::enter_namespace("ip link set lo up") {
         return;
     }
@@ -220,8 +217,9 @@ async fn check_commands(fleet: &TestFleet, cases: &[CommandCase<'_>]) {
 }
 
 #[tokio::test]
+#[ignore = "needs a released binary in FLOTILLA_RELEASED"]
 async fn a_node_that_is_not_upgraded_receives_no_unsupported_changes() {
-    let Some(old) = released_binary() else { return };
+    let old = released_binary();
     if !network::enter_namespace("ip link set lo up") {
         return;
     }

@@ -10,6 +10,7 @@ use flotilla_proxy::{AppConfig, config::Protocol};
 use tempfile::TempDir;
 use tokio::net::{TcpSocket, TcpStream};
 
+use crate::peers::program;
 use crate::support::*;
 
 /// An HAProxy or nginx process, which is killed on drop.

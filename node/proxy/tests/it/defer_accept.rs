@@ -6,6 +6,7 @@ use std::{net::SocketAddr, process::Command};
 use flotilla_proxy::{AppConfig, Proxy, config::Protocol};
 use tokio::net::TcpStream;
 
+use crate::peers::program;
 use crate::support::*;
 
 async fn serve_with_deferred_accept(origin: &Origin) -> (Proxy, AppConfig, SocketAddr) {

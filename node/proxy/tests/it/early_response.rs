@@ -10,6 +10,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
+use crate::peers::program;
 use crate::{
     frames::*,
     network::{Network, on_each_network},

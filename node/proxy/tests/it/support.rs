@@ -307,16 +307,3 @@ pub(crate) async fn get(stream: &mut TcpStream, path: &str) -> (u16, String) {
 }
 
 pub(crate) const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
-
-/// Returns the path of a program. If it is missing, the test is skipped, or fails when `FLOTILLA_REQUIRE=all`.
-#[allow(clippy::print_stderr, reason = "skipped tests are reported")]
-pub(crate) fn program(name: &str) -> Option<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let directories = std::env::split_paths(&path).chain(["/usr/sbin".into()]);
-    let found = directories.map(|directory| directory.join(name)).find(|program| program.is_file());
-    if found.is_none() {
-        assert!(std::env::var("FLOTILLA_REQUIRE").as_deref() != Ok("all"), "`{name}` is not installed");
-        eprintln!("SKIPPED: `{name}` is not installed");
-    }
-    found
-}
