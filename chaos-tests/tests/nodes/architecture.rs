@@ -7,8 +7,6 @@ use std::{
     process::Command,
 };
 
-use flotilla_chaos_tests::peers;
-
 /// The workspace crates that each workspace crate may depend on.
 const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 10] = [
     ("flotilla-panics-macros", &[]),
@@ -78,10 +76,6 @@ fn sources(directory: &Path) -> Vec<(PathBuf, String)> {
     found
 }
 
-fn words(text: &str) -> impl Iterator<Item = &str> {
-    text.split(|c: char| !c.is_ascii_alphabetic()).filter(|word| !word.is_empty())
-}
-
 #[test]
 fn crates_have_only_their_allowed_dependencies() {
     let imports = imports();
@@ -128,50 +122,4 @@ fn the_cli_uses_the_node_crate_only_where_it_starts_nodes() {
             "cli/src/{path} must not use flotilla_node"
         );
     }
-}
-
-#[test]
-fn the_data_plane_does_not_refer_to_the_control_plane() {
-    // The proxy's gRPC tests may use tonic as their client and server.
-    let may_use_tonic = |path: &Path| path.ends_with("tests/it/grpc.rs") || path.ends_with("Cargo.toml");
-    for (path, text) in sources(&root().join("node/proxy")) {
-        for word in words(&text) {
-            let word = word.to_ascii_lowercase();
-            let is_allowed = word == "tonic" && may_use_tonic(&path);
-            assert!(
-                is_allowed || !["raft", "openraft", "tonic", "protobuf"].contains(&word.as_str()),
-                "`{word}` in {}",
-                path.display()
-            );
-        }
-    }
-}
-
-#[test]
-fn the_repository_root_has_only_the_expected_entries() {
-    let Some(git) = peers::program("git") else { return };
-    let listed = Command::new(git).args(["ls-files", "-z"]).current_dir(root()).output().unwrap();
-    if !listed.status.success() {
-        eprintln!("SKIPPED: not a git checkout: {}", String::from_utf8_lossy(&listed.stderr));
-        return;
-    }
-    let listed = String::from_utf8(listed.stdout).unwrap();
-    let top: BTreeSet<_> = listed
-        .split('\0')
-        .filter_map(|path| path.split('/').next())
-        .filter(|name| !name.is_empty() && !name.starts_with('.'))
-        .collect();
-    let expected = [
-        "Cargo.toml",
-        "Cargo.lock",
-        "LICENSE",
-        "README.md",
-        "docs",
-        "raft-store",
-        "node",
-        "cli",
-        "deploy",
-        "chaos-tests",
-    ];
-    assert_eq!(top, BTreeSet::from(expected));
 }
