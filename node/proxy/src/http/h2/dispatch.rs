@@ -102,6 +102,10 @@ impl FrameDecoder {
             return connection_error;
         }
         let u31_at = |at: usize| frame.payload.get(at..).and_then(read_u31).ok_or(Reason::PROTOCOL_ERROR);
+        let error_code_at = |at: usize| {
+            let bytes = frame.payload.get(at..).and_then(<[u8]>::first_chunk);
+            bytes.map(|bytes| Reason::from(u32::from_be_bytes(*bytes))).ok_or(Reason::PROTOCOL_ERROR)
+        };
         let stream_error = Err(H2Error::Stream(frame.stream_id, Reason::PROTOCOL_ERROR));
         match frame.kind {
             DATA => return frame.unpadded().map(FrameEvent::Data),
@@ -110,12 +114,12 @@ impl FrameDecoder {
             // RFC 7540 §5.3.1: a stream cannot depend on itself.
             PRIORITY if u31_at(0)? == frame.stream_id => return stream_error,
             RST_STREAM if mux.is_idle(frame.stream_id) => return connection_error,
-            RST_STREAM => return Ok(FrameEvent::Reset(u31_at(0)?.into())),
+            RST_STREAM => return Ok(FrameEvent::Reset(error_code_at(0)?)),
             SETTINGS => self.recv_settings(frame, mux)?,
             PING if frame.has_flag(ACK) => return Ok(FrameEvent::PingAck),
             PING => mux.send_ping_ack(frame.payload),
             GOAWAY => {
-                return Ok(FrameEvent::GoAway { last_stream_id: u31_at(0)?, reason: u31_at(4)?.into() });
+                return Ok(FrameEvent::GoAway { last_stream_id: u31_at(0)?, reason: error_code_at(4)? });
             }
             WINDOW_UPDATE => match u31_at(0)? {
                 // Only a stream error upstream, because the other streams belong to other clients.

@@ -70,6 +70,8 @@ fn frames_on_one_stream_do_not_affect_the_next_stream() {
         ("POST", &[OK, last, (RST_STREAM, 0, &[0; 4])], "200 b ends"),
         ("POST", &[OK, part, (RST_STREAM, 0, &[0; 4])], "200 a breaks"),
         ("POST", &[(RST_STREAM, 0, &[0, 0, 0, 7])], "Refused"),
+        // Error codes have 32 bits: this one is unknown, and not REFUSED_STREAM.
+        ("POST", &[(RST_STREAM, 0, &[0x80, 0, 0, 7])], "Stale"),
         ("POST", &[(RST_STREAM, 0, &[0, 0, 0, 2]), OK, last], "Stale"),
         ("POST", &[(RST_STREAM, 0, &[0, 0, 0, 13])], "Http1Required { is_unprocessed: true }"),
         ("POST", &[TWO_BYTES, last], "200 breaks"),
