@@ -489,8 +489,9 @@ impl AuditStream {
     }
 }
 
-pub(super) fn request_id(request: Option<v1::RequestId>) -> Option<RequestId> {
-    request.map(|id| RequestId { client: id.client, sequence: id.sequence })
+/// Converts the id by which a repeated request is recognised. Requests without a client name have none.
+pub(super) fn request_id(id: Option<v1::RequestId>) -> Option<RequestId> {
+    id.filter(|id| !id.client.is_empty()).map(|id| RequestId { client: id.client, sequence: id.sequence })
 }
 
 fn check_applied(result: ApplyResult) -> Result<(), Status> {

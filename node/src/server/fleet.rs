@@ -12,6 +12,7 @@ use tonic::{Request, Response, Status};
 use super::{
     apply::{self, Placer},
     authorized::CallerContext,
+    cluster::request_id,
     error::{ApiError, rejected},
     fan_out,
     forward::{self, Leader, on_leader},
@@ -563,10 +564,6 @@ pub(super) fn find_visible_app(
         true => find_app(fleet, app),
         false => Err(rejected(&Rejection::NoSuchApp { app: app.clone() })),
     }
-}
-
-fn request_id(id: Option<v1::RequestId>) -> Option<RequestId> {
-    id.filter(|id| !id.client.is_empty()).map(|id| RequestId { client: id.client, sequence: id.sequence })
 }
 
 /// Returns all rollouts of `app`, newest first; if `app` is empty, the newest rollout of every app.
