@@ -21,8 +21,8 @@ use super::{
 const TOLERANCE_PERCENT: u64 = 10;
 /// Headroom that must remain after scaling down, in percent, so that the next spike does not scale the app up again.
 const HEADROOM_PERCENT: u64 = 20;
-/// Maximum number of samples kept per app. Beyond this the oldest sample is dropped.
-const SAMPLES_MAX: usize = 3_600;
+/// The cooldown is divided into this many intervals, and the history of an app keeps one sample for each.
+const INTERVALS: u128 = 1_000;
 
 /// Total load of an app across all nodes that serve it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -110,31 +110,46 @@ impl Requirement {
     }
 }
 
+impl Demand {
+    fn max_of_each(self, other: Self) -> Self {
+        Self {
+            connections: self.connections.max(other.connections),
+            requests_per_second: self.requests_per_second.max(other.requests_per_second),
+            cpu_percent: self.cpu_percent.max(other.cpu_percent),
+        }
+    }
+}
+
 impl DemandHistory {
     /// Samples the load of every autoscaled app, and drops the samples of all other apps.
     pub(crate) fn sample(&mut self, fleet: &Fleet, observed: &ObservedState, now: Timestamp) {
         for (app, _, rules) in autoscaled_apps(fleet) {
-            let samples = self.0.entry(app.clone()).or_default();
-            samples.push_back((now, demand(fleet, observed, app)));
-            // Keep one sample from before the window, which shows that the samples cover the whole window.
-            while samples.len() > SAMPLES_MAX
-                || samples.get(1).is_some_and(|(time, _)| now.since(*time) >= rules.cooldown)
-            {
-                samples.pop_front();
-            }
+            self.record(app, demand(fleet, observed, app), rules.cooldown, now);
         }
         self.0.retain(|_, samples| samples.back().is_some_and(|(time, _)| *time == now));
+    }
+
+    fn record(&mut self, app: &AppName, demand: Demand, cooldown: Duration, now: Timestamp) {
+        let samples = self.0.entry(app.clone()).or_default();
+        // Past samples in the same interval are merged into their peak, so that any cooldown fits into the history.
+        let interval = |time: Timestamp| u128::from(time.0) / (cooldown.as_millis() / INTERVALS).max(1);
+        if let Some((time, last)) = samples.pop_back() {
+            match samples.back_mut().filter(|(earlier, _)| interval(*earlier) == interval(time)) {
+                Some(merged) => *merged = (time, merged.1.max_of_each(last)),
+                None => samples.push_back((time, last)),
+            }
+        }
+        samples.push_back((now, demand));
+        // Keep one sample from before the window, which shows that the samples cover the whole window.
+        while samples.get(1).is_some_and(|(time, _)| now.since(*time) >= cooldown) {
+            samples.pop_front();
+        }
     }
 
     pub(crate) fn summary(&self, app: &AppName, cooldown: Duration, now: Timestamp) -> DemandSummary {
         let Some(samples) = self.0.get(app) else { return DemandSummary::default() };
         let covers_cooldown = samples.front().is_some_and(|(time, _)| now.since(*time) >= cooldown);
-        let most = |of: fn(&Demand) -> u64| samples.iter().map(|(_, demand)| of(demand)).max().unwrap_or(0);
-        let peak = Demand {
-            connections: most(|demand| demand.connections),
-            requests_per_second: most(|demand| demand.requests_per_second),
-            cpu_percent: most(|demand| demand.cpu_percent),
-        };
+        let peak = samples.iter().map(|(_, demand)| *demand).fold(Demand::default(), Demand::max_of_each);
         let now = samples.back().map_or(Demand::default(), |(_, demand)| *demand);
         DemandSummary { now, peak: covers_cooldown.then_some(peak) }
     }

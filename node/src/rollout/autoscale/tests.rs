@@ -147,3 +147,20 @@ fn short_spike_scales_up_and_delays_scaling_down() {
     // The spike ended at second 109, and counts as the peak for a whole cooldown after that.
     assert_eq!(changes[1], (170, 1));
 }
+
+#[test]
+fn a_cooldown_of_hours_is_covered_by_a_bounded_history() {
+    let (app, cooldown) = (AppName::parse("web").unwrap(), Duration::from_secs(3 * 3600));
+    let mut history = DemandHistory::default();
+    let mut peak_after = |seconds: std::ops::Range<u64>| {
+        for second in seconds.clone() {
+            let demand = Demand { connections: if second == 600 { 900 } else { 5 }, ..Demand::default() };
+            history.record(&app, demand, cooldown, Timestamp(second * 1000));
+        }
+        assert!(history.0[&app].len() < 1_010, "{} samples", history.0[&app].len());
+        history.summary(&app, cooldown, Timestamp(seconds.end * 1000)).peak.map(|peak| peak.connections)
+    };
+    assert_eq!(peak_after(0..10_000), None);
+    assert_eq!(peak_after(10_000..11_000), Some(900));
+    assert_eq!(peak_after(11_000..11_500), Some(5));
+}
