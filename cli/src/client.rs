@@ -525,7 +525,7 @@ async fn unavailable_failure(errors: &[(String, Unavailable)]) -> Failure {
     Failure::new(Exit::Unreachable, message).code("E0400").help(help)
 }
 
-/// Returns the innermost cause of an error, in lower case. For example, "connection refused" is wrapped in four layers
+/// Returns the innermost cause of an error. For example, "connection refused" is wrapped in four layers
 /// that only say "transport error".
 fn root_cause(err: &tonic::transport::Error) -> String {
     let mut cause: &dyn std::error::Error = err;
@@ -533,9 +533,6 @@ fn root_cause(err: &tonic::transport::Error) -> String {
         cause = source;
     }
     let text = cause.to_string();
-    if text == SLOW_HANDSHAKE {
-        return text;
-    }
-    // Strip the "(os error 111)" suffix, which is of no use to users.
-    text.split(" (os error").next().unwrap_or(&text).to_lowercase()
+    // An error of the OS is capitalised, and its "(os error 111)" suffix is of no use to users.
+    text.split_once(" (os error").map_or_else(|| text.clone(), |(message, _)| message.to_lowercase())
 }

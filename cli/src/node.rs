@@ -155,7 +155,12 @@ pub(crate) fn run_preflight(args: &crate::check::Args, globals: &GlobalArgs) -> 
         sections.push(Section { name: path.display().to_string(), checks });
         file = ConfigFile::read(path).unwrap_or_default();
         if !file.join.addresses.is_empty() {
-            let checks = file.join.addresses.iter().map(|member| check_reachable(member)).collect();
+            let checks = file
+                .join
+                .addresses
+                .iter()
+                .map(|member| check_reachable(&crate::args::with_default_port(member)))
+                .collect();
             sections.push(Section { name: "members to join".to_owned(), checks });
         }
     }

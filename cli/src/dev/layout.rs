@@ -90,7 +90,7 @@ impl Layout {
                     SocketAddr::new(node.traffic, port),
                     &format!(
                         "stop it, or choose another port for the demo app: `flotilla dev --port {}`",
-                        port + 1
+                        port.checked_add(1).unwrap_or(8080)
                     ),
                 )?;
             }
