@@ -46,7 +46,7 @@ async fn the_headline_shows_the_health_of_the_fleet() {
     let leader = fleet.leader().await;
     browser.set_viewport(1280, 1100, "light").await;
     browser.open(&dashboard_url(&fleet, leader)).await;
-    browser.wait_until("the fleet is healthy", &headline_is("All is well")).await;
+    browser.wait_until("the fleet is healthy", &headline_is("Healthy")).await;
     browser
         .wait_until("the rate is shown", "document.querySelector('[data-app=web]').innerText.includes('/s')")
         .await;
@@ -72,17 +72,17 @@ async fn the_headline_shows_the_health_of_the_fleet() {
     let name = fleet.node(follower).name().to_owned();
     load.stop().await;
     fleet.node_mut(follower).kill();
-    browser.wait_until("the fleet is degraded", &headline_is("This can wait until morning")).await;
-    assert!(browser.text("#reasons").await.contains(&format!("{name} does not answer")));
+    browser.wait_until("the fleet is degraded", &headline_is("Degraded")).await;
+    assert!(browser.text("#reasons").await.contains(&format!("{name} is unreachable")));
     save_screenshot(&mut browser, "morning").await;
     fleet.node_mut(follower).start().await;
-    browser.wait_until("the fleet is healthy again", &headline_is("All is well")).await;
+    browser.wait_until("the fleet is healthy again", &headline_is("Healthy")).await;
 
     // Kill the node that serves the dashboard.
     fleet.node_mut(leader).kill();
-    browser.wait_until("the lost connection is shown", &headline_is("This node does not answer")).await;
+    browser.wait_until("the lost connection is shown", &headline_is("Node unreachable")).await;
     fleet.node_mut(leader).start().await;
-    browser.wait_until("the dashboard reconnects", &headline_is("All is well")).await;
+    browser.wait_until("the dashboard reconnects", &headline_is("Healthy")).await;
     assert_eq!(browser.errors, Vec::<String>::new());
 }
 
@@ -268,8 +268,8 @@ async fn regions_are_listed_whether_they_are_healthy_unresponsive_or_not_a_fleet
     browser.set_viewport(1280, 800, "light").await;
     browser.open(&dashboard_url(&fleet, 0)).await;
     for (region, text) in [
-        ("test", "All is well"),
-        ("ams", "carries 1 app"),
+        ("test", "Healthy"),
+        ("ams", "serves 1 app"),
         ("sin", "no response"),
         ("syd", "not a Flotilla dashboard"),
     ] {
@@ -278,9 +278,12 @@ async fn regions_are_listed_whether_they_are_healthy_unresponsive_or_not_a_fleet
     save_screenshot(&mut browser, "regions").await;
     drop(web);
     browser
-        .wait_until("the other region's problem is shown", &region_contains("ams", "web serves nowhere"))
+        .wait_until(
+            "the other region's problem is shown",
+            &region_contains("ams", "web is down on all nodes"),
+        )
         .await;
     ams.cli(["cluster", "user", "remove", "fra"]).await.assert_exit(0);
-    browser.wait_until("the token is revoked", &region_contains("ams", "Nothing is known")).await;
+    browser.wait_until("the token is revoked", &region_contains("ams", "Status unknown")).await;
     assert_eq!(browser.errors, Vec::<String>::new());
 }
