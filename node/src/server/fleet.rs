@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, pin::Pin, sync::Arc, time::Duration};
 
 use flotilla_api::v1::{self, fleet_client::FleetClient, fleet_server};
-use flotilla_raft_store::{Change, Fleet, GenerationId, NodeId, Rejection, Reply, RequestId, SchemaVersion};
+use flotilla_raft_store::{Change, Fleet, GenerationId, NodeId, Rejection, Reply, SchemaVersion};
 use flotilla_spec::{AppName, Replicas};
 use futures_util::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status};

@@ -377,7 +377,7 @@ fn spawn_connection(
                 listener_filters::DownstreamInfo::new(peer)
                     .connection_info(&port.listener, || stream.local_addr().ok())
             });
-            let listener = ListenerRef { port: Rc::clone(port), binding: binding, info, tls: None };
+            let listener = ListenerRef { port: Rc::clone(port), binding, info, tls: None };
             let stream = LazySocket::new(stream, Rc::clone(worker));
             spawn_local(http::serve(Rc::clone(worker), listener, worker_config, stream, client_info, guard));
         }

@@ -224,7 +224,7 @@ async fn establish(
     }
     Some(session_future(
         worker,
-        ListenerRef { port, binding: binding, info: None, tls: None },
+        ListenerRef { port, binding, info: None, tls: None },
         worker_config,
         timer,
         stream.into(),
@@ -263,7 +263,7 @@ async fn establish_shared(
             let client_info = client.client_info(&worker, &worker_config, port.listener.port);
             // Any app of a shared port may have filters.
             let info = Some(client.connection_info(&port.listener, || stream.local_addr().ok()));
-            let listener = ListenerRef { port, binding: binding, info, tls: None };
+            let listener = ListenerRef { port, binding, info, tls: None };
             Some(Box::pin(http::serve_shared(
                 worker,
                 listener,
@@ -338,7 +338,7 @@ async fn establish_tls(
     tls_client.set_abort_timer(&timer);
     Some(session_future(
         worker,
-        ListenerRef { port, binding: binding, info: None, tls: Some(tls_client) },
+        ListenerRef { port, binding, info: None, tls: Some(tls_client) },
         worker_config,
         timer,
         stream,

@@ -453,7 +453,7 @@ async fn establish(
     let client_info = client.client_info(&worker, &worker_config, port.listener.port);
     let local_address = || Some((connection.local_ip()?, port.listener.port).into());
     let info = Some(client.connection_info(&port.listener, local_address));
-    let listener = ListenerRef { port, binding: binding, info, tls: Some(tls_client) };
+    let listener = ListenerRef { port, binding, info, tls: Some(tls_client) };
     Some(Box::pin(async move {
         let mut guard: AdmittedConnection = guard;
         guard.set_close_reason(

@@ -324,7 +324,7 @@ fn forward_upstream<C: Downstream>(
         let mut mirror_request = start_mirror(exchange, &worker, request, routed.body);
         let mut source = DownstreamBody {
             body: BodyReader {
-                io: io,
+                io,
                 read_buf,
                 decoder: upload,
                 buffers: &worker.buffers,

@@ -4,7 +4,6 @@ use std::{
     future::Future,
     io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
-    path::PathBuf,
     pin::Pin,
     sync::{
         Arc,

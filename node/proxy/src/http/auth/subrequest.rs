@@ -52,7 +52,7 @@ pub(super) async fn send_auth_request<C: Downstream>(
         .is_ok_and(|used| used == Some(auth_request.head.len()));
     debug_assert!(is_parsed, "an auth request must have a complete head");
     let mut client = BodyReader {
-        io: io,
+        io,
         read_buf,
         decoder: upload,
         buffers: &worker.buffers,
