@@ -798,8 +798,8 @@ mod tests {
             ("name = \"n1\"", "an advertised address is required"),
             ("nme = \"n1\"", "unknown field `nme`"),
             ("[raft]\nheartbeat = \"1x\"", "is not a duration"),
-            ("[raft]\nheartbeat = 500", "a duration needs its unit: write \"500s\" or \"500ms\""),
-            ("[raft]\nheartbeat = \"500\"", "a duration needs its unit"),
+            ("[raft]\nheartbeat = 500", "a duration needs a unit: write \"500s\" or \"500ms\""),
+            ("[raft]\nheartbeat = \"500\"", "a duration needs a unit"),
             ("[limits]\nmemory_budget_bytes = \"1 parsec\"", "is not a size"),
             (
                 "[cluster]\nlisten = \"127.0.0.1:7400\"\n[log]\nlevel = \"verbose\"",
