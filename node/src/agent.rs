@@ -29,9 +29,9 @@ use crate::{
     certificates,
     config::Config,
     failpoints::{self, Failpoint},
-    metrics,
     rollout::observed::{GenerationReport, Generations, Readiness},
     security, teams,
+    telemetry::metrics,
     wasm_modules::ModuleCache,
 };
 

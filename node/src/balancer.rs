@@ -22,8 +22,8 @@ use tokio::{
 use tracing::{debug, info, warn};
 
 use crate::{
-    metrics,
     replica::{self, Replica},
+    telemetry::metrics,
 };
 
 pub(crate) mod app_health;

@@ -10,7 +10,7 @@ use flotilla_raft_store::{
 use flotilla_spec::{Acme, AppSpec};
 use tonic::{Code, Status};
 
-use crate::{clock, security, server::error::status, teams::Visibility};
+use crate::{host::clock, security, server::error::status, teams::Visibility};
 
 mod acme;
 pub(crate) mod challenge;

@@ -15,15 +15,16 @@ use flotilla_raft_store::{Availability, FsyncObserver, Member, StoreOptions, typ
 use flotilla_spec::{Diagnostic, decode_text};
 use serde::Deserialize;
 
-use crate::balancer::nginx::NginxConfig;
+use crate::{
+    agent::translate::NodeSettings, balancer::nginx::NginxConfig, security, telemetry::logging::log_filter,
+};
 
-use crate::{agent::translate::NodeSettings, logging::log_filter, security};
-
+pub(crate) mod check;
 mod metrics;
 mod otlp;
 mod regions;
 
-pub use crate::http_client::{Remote, Roots};
+pub use crate::host::http_client::{Remote, Roots};
 pub use metrics::MetricsSection;
 pub use otlp::{OtlpConfig, OtlpProtocol, OtlpSection};
 pub use regions::{OtherRegion, RegionSection};
@@ -561,7 +562,7 @@ impl Config {
     pub(crate) fn store_options(&self) -> StoreOptions {
         StoreOptions {
             free_space_min_bytes: self.free_space_min_bytes,
-            on_fsync: Some(FsyncObserver(Arc::new(crate::metrics::record_fsync))),
+            on_fsync: Some(FsyncObserver(Arc::new(crate::telemetry::metrics::record_fsync))),
             ..StoreOptions::default()
         }
     }

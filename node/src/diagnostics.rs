@@ -9,7 +9,8 @@ use flotilla_spec::AppName;
 use tokio::time::Instant;
 
 use crate::{
-    certificates, clock, convert,
+    certificates, convert,
+    host::clock,
     node::NodeContext,
     replica::Replica,
     teams::{self, Visibility},

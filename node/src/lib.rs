@@ -9,7 +9,6 @@
 extern crate flotilla_panics as tokio;
 
 // Configuration and process setup.
-mod check;
 pub mod config;
 mod extensions;
 mod node;
@@ -54,19 +53,9 @@ mod http;
 mod server;
 
 // Observability.
-mod logging;
-mod metrics;
-mod otlp;
-mod traffic_history;
 
 // Operating system and I/O helpers.
-mod allocator;
-mod clock;
-mod data_dir;
 mod disk;
-mod fd_limit;
-mod http_client;
-mod sockets;
 
 // For tests.
 #[doc(hidden)]
@@ -77,7 +66,7 @@ pub mod fuzz;
 #[doc(hidden)]
 pub mod simulated;
 
-pub use check::{CheckReport, check};
+pub use config::check::{CheckReport, check};
 pub use diagnostics::{
     Finding,
     preflight::{HostInfo, check_host},
@@ -88,12 +77,14 @@ pub use flotilla_proxy as proxy;
 pub use flotilla_proxy::Extensions;
 /// Settings of [`Standalone`].
 pub use flotilla_proxy::ProxyConfig;
-pub use logging::log_filter;
 pub use node::{
     run, take_over,
     upgrade::{control_socket::upgrade, supervisor::supervise},
 };
 pub use standalone::{Applied, ApplyError, Standalone};
+pub use telemetry::logging::log_filter;
 
 mod compat;
+mod host;
+mod telemetry;
 pub use compat::root::*;

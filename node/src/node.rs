@@ -30,7 +30,6 @@ use tracing::{error, info, warn};
 
 use crate::{
     agent::{self, Agent, CrashJournal},
-    allocator,
     balancer::{
         self,
         app_health::{AppHealthMap, evaluate_app_health},
@@ -40,16 +39,21 @@ use crate::{
     certificates,
     config::Config,
     consistency::{self, Destination},
-    disk, elections, extensions, fd_limit, join,
+    disk, elections, extensions,
+    host::{allocator, fd_limit},
+    join,
     last_known_good::{self, ServingState},
-    leader_status, logging, member_update, membership,
-    metrics::{self, Exporter},
+    leader_status, member_update, membership,
     rejoin::Rejoin,
     replica::{self, FIRST_NODE, Replica},
     rollout,
     security::{self, BootstrapAdmin, BootstrapResult},
     server::error::ApiError,
-    traffic_history::TrafficHistory,
+    telemetry::{
+        logging,
+        metrics::{self, Exporter},
+        traffic_history::TrafficHistory,
+    },
     wasm_modules,
 };
 

@@ -16,7 +16,9 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::{
-    convert, data_dir, join,
+    convert,
+    host::data_dir,
+    join,
     node::{MembershipRequest, NodeContext},
     peer,
 };

@@ -22,7 +22,6 @@ use crate::{
         app_health::AppHealthMap, checks::AgentCheckClients, desired::Services, envoy::XdsSubscribers,
         status::BalancerStatuses, sync::LocalSyncer,
     },
-    clock::{self, FleetClock},
     config::Config,
     consistency::{
         Consistency,
@@ -31,8 +30,8 @@ use crate::{
     disk::DiskStatus,
     duplicate_identity::DuplicateDetector,
     elections::LeadershipState,
+    host::clock::{self, FleetClock},
     leader_status::LeaderStatus,
-    metrics,
     peer::{Peers, network::Network},
     reports::Reports,
     rollout::{
@@ -41,6 +40,7 @@ use crate::{
     },
     security,
     server::error::ApiError,
+    telemetry::metrics,
 };
 
 /// How often to check whether the log needs a snapshot.
@@ -414,7 +414,7 @@ pub(crate) async fn monitor(replica: Arc<Replica>) -> anyhow::Result<()> {
             _ = ticker.tick() => {
                 if replica.store.wants_snapshot() {
                     match replica.raft.trigger().snapshot().await {
-                        Ok(()) => crate::metrics::record_snapshot("made"),
+                        Ok(()) => crate::telemetry::metrics::record_snapshot("made"),
                         Err(err) => warn!(error = %err, "failed to trigger a snapshot"),
                     }
                 }

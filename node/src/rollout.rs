@@ -11,8 +11,9 @@ use tokio::{task::JoinHandle, time::Instant};
 use tracing::{debug, info, warn};
 
 use crate::{
-    clock, metrics,
+    host::clock,
     replica::{self, FIRST_NODE, Replica},
+    telemetry::metrics,
 };
 
 mod autoscale;

@@ -74,8 +74,8 @@ pub(crate) use tokens::expiry;
 pub(crate) use users::{enrol, issue_token, list_tokens, list_users, put_user};
 
 use crate::{
-    clock,
     config::Config,
+    host::clock,
     node::NodeContext,
     replica::Replica,
     server::error::{ApiError, status},

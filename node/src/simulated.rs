@@ -23,11 +23,12 @@ use openraft::{
 use tokio::{sync::watch, task::JoinSet, time::Instant};
 
 use crate::{
-    clock::FleetClock,
     config::{Config, ConfigFile},
     consistency::{self, Action, log_check::SentAppend, poll},
     disk::DiskStatus,
-    elections, membership,
+    elections,
+    host::clock::FleetClock,
+    membership,
     peer::Peers,
     replica::{Replica, StoreParts},
     reports::{GenerationReports, Report},

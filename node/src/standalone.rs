@@ -15,7 +15,8 @@ use flotilla_spec::{AppName, AppSpec, Filter, ModuleDigest, Modules, Protocol};
 
 use crate::{
     agent::translate::{self, NodeSettings},
-    allocator, extensions, fd_limit,
+    extensions,
+    host::{allocator, fd_limit},
     wasm_modules::FilterModules,
 };
 

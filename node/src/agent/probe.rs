@@ -22,8 +22,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::GenerationKey;
 use crate::{
-    metrics,
     rollout::observed::{ProbeKind, ProbeReport, ProbeState},
+    telemetry::metrics,
 };
 
 mod run;

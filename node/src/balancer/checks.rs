@@ -27,7 +27,7 @@ use super::{
     app_health::{AppHealth, AppHealthMap, awaiting_challenges, evaluate_app_health},
     envoy,
 };
-use crate::{config::Config, replica::Replica, sockets};
+use crate::{config::Config, host::sockets, replica::Replica};
 
 /// How long to wait before trying again to open a port.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -3,7 +3,7 @@
 use flotilla_api::v1::{DumpFile, NodeDump};
 use flotilla_spec::scrub;
 
-use crate::{logging, node::NodeContext};
+use crate::{node::NodeContext, telemetry::logging};
 
 /// Maximum size of one file, in bytes. A longer file is truncated at the start, because the latest lines matter most.
 const FILE_BYTES_MAX: usize = 8 << 20;

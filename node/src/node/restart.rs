@@ -13,7 +13,7 @@ use super::{INIT_TIMEOUT, Node};
 use crate::{
     config::Config,
     consistency::{self, Action, Destination, poll},
-    data_dir,
+    host::data_dir,
     last_known_good::ServingState,
     member_update,
     rejoin::{self, Rejoin},

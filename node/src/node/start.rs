@@ -21,8 +21,13 @@ use super::{
     upgrade::{self, UpgradeState, new_process::OldProcess},
 };
 use crate::{
-    admin, config::Config, data_dir, join, metrics::Exporter, otlp, peer, rejoin::Rejoin, security, server,
-    sockets, traffic_history,
+    admin,
+    config::Config,
+    host::{data_dir, sockets},
+    join, peer,
+    rejoin::Rejoin,
+    security, server,
+    telemetry::{metrics::Exporter, otlp, traffic_history},
 };
 
 /// Time between two checks of a disk that cannot take a new store.

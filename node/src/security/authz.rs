@@ -29,9 +29,10 @@ use super::{
     tokens,
 };
 use crate::{
-    clock, metrics,
+    host::clock,
     node::NodeContext,
     server::error::{ApiError, status},
+    telemetry::metrics,
 };
 
 /// The metadata key that identifies the original caller of a forwarded call.

@@ -28,8 +28,8 @@ use super::{
     users::require_mtls,
 };
 use crate::{
-    clock,
     config::Config,
+    host::clock,
     peer,
     replica::Replica,
     server::error::{ApiError, status},

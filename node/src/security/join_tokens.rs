@@ -19,7 +19,8 @@ use super::{
     users::verify_token,
 };
 use crate::{
-    clock, rejoin,
+    host::clock,
+    rejoin,
     replica::Replica,
     server::error::{ApiError, rejected, status},
 };

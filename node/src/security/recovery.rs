@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 
 use super::{DataKey, ca, data_key, identity};
 use crate::{
-    clock,
+    host::clock,
     server::error::{ApiError, status},
 };
 

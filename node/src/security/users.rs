@@ -19,7 +19,7 @@ use super::{
     tokens::{self, IssuerNote},
 };
 use crate::{
-    clock,
+    host::clock,
     replica::Replica,
     server::error::{ApiError, status},
 };

@@ -15,7 +15,8 @@ use tonic::{Code, Request, Status, Streaming, transport::Channel};
 
 use super::{error::ApiError, fleet, forward};
 use crate::{
-    clock, diagnostics, node::NodeContext, peer::channel::PeerChannel, replica::Replica, teams::Visibility,
+    diagnostics, host::clock, node::NodeContext, peer::channel::PeerChannel, replica::Replica,
+    teams::Visibility,
 };
 
 /// How long a peer may take to send its diagnostics, and to send its files for a bug report.

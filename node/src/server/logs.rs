@@ -22,8 +22,8 @@ use tonic::{Code, Request, Status};
 
 use super::{fleet, forward, watches::EventWatch};
 use crate::{
-    convert, metrics::TapSessionGuard, node::NodeContext, peer::channel::PeerChannel, replica::Replica,
-    teams::Visibility,
+    convert, node::NodeContext, peer::channel::PeerChannel, replica::Replica, teams::Visibility,
+    telemetry::metrics::TapSessionGuard,
 };
 
 /// How long records are buffered, so that records from different nodes can be sorted by time.

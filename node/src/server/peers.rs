@@ -168,7 +168,7 @@ impl Peer for Service {
         file.flush().await.map_err(raft_error)?;
         file.rewind().await.map_err(raft_error)?;
         info!(%from, bytes = received, "snapshot received");
-        crate::metrics::record_snapshot("received");
+        crate::telemetry::metrics::record_snapshot("received");
         let response = replica
             .raft
             .install_full_snapshot(vote, Snapshot { meta, snapshot: file })

@@ -20,7 +20,8 @@ use super::{
     modules,
 };
 use crate::{
-    clock, convert,
+    convert,
+    host::clock,
     replica::Replica,
     security::recovery::{self, Keyring},
 };

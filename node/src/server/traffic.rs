@@ -10,12 +10,12 @@ use tonic::{Request, Status};
 
 use super::{fleet, forward};
 use crate::{
-    clock,
+    host::clock,
     node::NodeContext,
     peer::channel::PeerChannel,
     replica::Replica,
     teams::Visibility,
-    traffic_history::{STEP_MS, Steps, current_step, merge, steps_to_pb},
+    telemetry::traffic_history::{STEP_MS, Steps, current_step, merge, steps_to_pb},
 };
 
 /// How long a peer may take to send its traffic history. After that, the reply is sent without that peer's traffic.

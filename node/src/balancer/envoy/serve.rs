@@ -187,7 +187,7 @@ impl<S: Session> Responder<S> {
                         let stream = this.session.stream();
                         if stream.acknowledged() != before && stream.acknowledged() == stream.version() {
                             let made = this.services.borrow().changed_at;
-                            crate::metrics::record_balancer_delay(&this.balancer, made);
+                            crate::telemetry::metrics::record_balancer_delay(&this.balancer, made);
                         }
                         this.report(0);
                     }
@@ -226,7 +226,7 @@ impl<S: Session> Responder<S> {
             subscriber.acked.clone_from(&stream.acked);
         });
         if pushes > 0 {
-            crate::metrics::record_balancer_push(&self.balancer, pushes, "ok");
+            crate::telemetry::metrics::record_balancer_push(&self.balancer, pushes, "ok");
             self.guard.replica.balancer_statuses.update(&self.balancer, |status| {
                 status.pushes += pushes;
                 status.pushed_at = Some(tokio::time::Instant::now());

@@ -56,7 +56,7 @@ impl HttpClient for HttpsTransport {
                 |cause: &dyn fmt::Display| Error::Other(format!("failed to request {url}: {cause}").into());
             let response = tokio::time::timeout(RESPONSE_TIMEOUT, send(tls, request)).await;
             let mut response = response.map_err(|_| failed(&"timed out"))?.map_err(|cause| failed(&cause))?;
-            let now = SystemTime::UNIX_EPOCH + Duration::from_millis(crate::clock::now().0);
+            let now = SystemTime::UNIX_EPOCH + Duration::from_millis(crate::host::clock::now().0);
             if let Some(error) = HttpError::from_response(&url, &response, now) {
                 return Err(Error::Other(Box::new(error)));
             }
@@ -125,5 +125,5 @@ async fn send(
     request.headers_mut().insert(header::HOST, authority.as_str().parse()?);
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     *request.uri_mut() = path.parse::<Uri>()?;
-    Ok(crate::http_client::exchange(stream, request, RESPONSE_BYTES_MAX).await?)
+    Ok(crate::host::http_client::exchange(stream, request, RESPONSE_BYTES_MAX).await?)
 }

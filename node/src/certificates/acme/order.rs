@@ -20,7 +20,8 @@ use super::{AcmeClient, Cause, Failure, account::AccountSession, propose, renewa
 use crate::{
     balancer::status::ObservedState,
     certificates::{self, challenge, plan},
-    metrics, security,
+    security,
+    telemetry::metrics,
 };
 
 /// How often the CA is polled, and for how long.

@@ -31,7 +31,7 @@ use tokio::{
 use tracing::warn;
 
 use super::{UpgradeEvent, program};
-use crate::data_dir;
+use crate::host::data_dir;
 
 const SOCKET: &str = "upgrade";
 /// How long a caller may take to send its request.

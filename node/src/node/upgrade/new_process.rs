@@ -36,8 +36,8 @@ use crate::{
     agent::{Agent, CrashJournal, RunningState},
     config::Config,
     failpoints::{self, Failpoint},
+    host::sockets,
     rollout::observed::Readiness,
-    sockets,
 };
 
 /// How often this process checks that the supervisor is still running.

@@ -320,10 +320,10 @@ of objects that were removed disappear within seconds. An app's traffic series a
     fn every_metric_is_recorded_somewhere() {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR"));
         let files = [
-            "src/metrics.rs",
-            "src/metrics/process.rs",
-            "src/metrics/rollouts.rs",
-            "src/otlp.rs",
+            "src/telemetry/metrics.rs",
+            "src/telemetry/metrics/process.rs",
+            "src/telemetry/metrics/rollouts.rs",
+            "src/telemetry/otlp.rs",
             "proxy/src/metrics.rs",
             "filter/src/shared.rs",
         ];

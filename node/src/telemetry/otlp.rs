@@ -12,7 +12,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::{config::OtlpConfig, metrics::Exporter, node::NodeContext};
+use crate::{config::OtlpConfig, node::NodeContext, telemetry::metrics::Exporter};
 
 mod client;
 mod common;

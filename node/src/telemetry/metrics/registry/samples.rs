@@ -9,7 +9,7 @@ use std::{
 use flotilla_proxy::metrics::families::Family;
 
 use super::{Registry, Value as MetricValue};
-use crate::metrics::families;
+use crate::telemetry::metrics::families;
 
 /// A snapshot of all series, grouped by metric family.
 pub(crate) struct Samples {
@@ -39,7 +39,7 @@ pub(crate) enum Value {
 }
 
 impl Registry {
-    pub(in crate::metrics) fn samples(&self) -> Samples {
+    pub(in crate::telemetry::metrics) fn samples(&self) -> Samples {
         let groups: Vec<_> =
             self.0.groups.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect();
         let mut found: BTreeMap<String, Vec<Sample>> = BTreeMap::new();
@@ -74,5 +74,5 @@ impl MetricValue {
 }
 
 pub(super) fn now() -> SystemTime {
-    UNIX_EPOCH + Duration::from_millis(crate::clock::now().0)
+    UNIX_EPOCH + Duration::from_millis(crate::host::clock::now().0)
 }

@@ -150,7 +150,7 @@ fn observe(replica: &Replica) {
         gauge!("flotilla_balancer_in_sync", "balancer" => name.clone())
             .set(flag(status.health == Health::InSync));
         if let Some(observed) = status.observed_at {
-            let seconds = crate::clock::now().0 as f64 / 1_000.0 - observed.elapsed().as_secs_f64();
+            let seconds = crate::host::clock::now().0 as f64 / 1_000.0 - observed.elapsed().as_secs_f64();
             gauge!("flotilla_balancer_observed_timestamp_seconds", "balancer" => name.clone()).set(seconds);
         }
     }
@@ -235,7 +235,7 @@ pub(crate) fn record_config_apply(is_ok: bool) {
     #[allow(clippy::cast_precision_loss, reason = "a gauge is a float; times stay far below 2^53")]
     match is_ok {
         true => gauge!("flotilla_config_last_apply_success_timestamp_seconds")
-            .set(crate::clock::now().0 as f64 / 1_000.0),
+            .set(crate::host::clock::now().0 as f64 / 1_000.0),
         false => counter!("flotilla_config_apply_failures_total").increment(1),
     }
 }

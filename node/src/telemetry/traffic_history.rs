@@ -13,7 +13,7 @@ use flotilla_raft_store::GenerationId;
 use flotilla_spec::AppName;
 use tokio::time::sleep;
 
-use crate::{clock, node::NodeContext};
+use crate::{host::clock, node::NodeContext};
 
 pub(crate) const STEP_MS: u32 = 5_000;
 /// Number of steps to keep: five minutes.

@@ -12,7 +12,7 @@ use opentelemetry_proto::tonic::{
 };
 
 use super::common::{scope, string_attribute, unix_nanos};
-use crate::metrics::{Sample, Samples, Value};
+use crate::telemetry::metrics::{Sample, Samples, Value};
 
 /// Builds the export requests for all series, with at most `max` series in each.
 pub(super) fn requests(
