@@ -30,7 +30,7 @@ use crate::{
     config::Config,
     failpoints::{self, Failpoint},
     rollout::observed::{GenerationReport, Generations, Readiness},
-    security, teams,
+    security::{self, teams},
     telemetry::metrics,
     wasm_modules::ModuleCache,
 };

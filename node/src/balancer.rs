@@ -22,7 +22,7 @@ use tokio::{
 use tracing::{debug, info, warn};
 
 use crate::{
-    replica::{self, Replica},
+    raft::replica::{self, Replica},
     telemetry::metrics,
 };
 

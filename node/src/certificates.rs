@@ -10,7 +10,11 @@ use flotilla_raft_store::{
 use flotilla_spec::{Acme, AppSpec};
 use tonic::{Code, Status};
 
-use crate::{host::clock, security, server::error::status, teams::Visibility};
+use crate::{
+    host::clock,
+    security::{self, teams::Visibility},
+    server::error::status,
+};
 
 mod acme;
 pub(crate) mod challenge;

@@ -12,7 +12,7 @@ use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::{agent::RunningState, replica::Replica};
+use crate::{agent::RunningState, raft::replica::Replica};
 
 /// Minimum time between two writes of the last known good state.
 const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(250);

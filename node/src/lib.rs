@@ -15,27 +15,14 @@ mod node;
 mod standalone;
 
 // Creating, joining and rejoining a cluster.
-mod bootstrap;
-mod duplicate_identity;
-mod join;
-mod member_update;
-mod rejoin;
 mod security;
 
 // The Raft member.
-mod consistency;
-mod elections;
-mod leader_status;
-mod membership;
-mod peer;
-mod replica;
 
 // Controllers that run on the leader.
 mod balancer;
 mod certificates;
-mod reports;
 mod rollout;
-mod teams;
 
 // Applying the desired state on every node.
 mod agent;
@@ -48,14 +35,12 @@ mod wasm_modules;
 // The gRPC and HTTP APIs.
 mod admin;
 mod convert;
-mod diagnostics;
 mod http;
 mod server;
 
 // Observability.
 
 // Operating system and I/O helpers.
-mod disk;
 
 // For tests.
 #[doc(hidden)]
@@ -66,11 +51,11 @@ pub mod fuzz;
 #[doc(hidden)]
 pub mod simulated;
 
-pub use config::check::{CheckReport, check};
-pub use diagnostics::{
+pub use cluster::diagnostics::{
     Finding,
     preflight::{HostInfo, check_host},
 };
+pub use config::check::{CheckReport, check};
 pub use extensions::extend;
 /// The data plane, with the types needed to implement layers, signers and load balancing strategies.
 pub use flotilla_proxy as proxy;
@@ -84,7 +69,9 @@ pub use node::{
 pub use standalone::{Applied, ApplyError, Standalone};
 pub use telemetry::logging::log_filter;
 
+mod cluster;
 mod compat;
 mod host;
+mod raft;
 mod telemetry;
 pub use compat::root::*;

@@ -12,7 +12,7 @@ use tracing::{debug, info, warn};
 
 use crate::{
     host::clock,
-    replica::{self, FIRST_NODE, Replica},
+    raft::replica::{self, FIRST_NODE, Replica},
     telemetry::metrics,
 };
 

@@ -41,6 +41,7 @@ mod roles;
 mod seal;
 mod secret_files;
 mod secrets;
+pub(crate) mod teams;
 mod tokens;
 mod users;
 mod verify;
@@ -77,7 +78,7 @@ use crate::{
     config::Config,
     host::clock,
     node::NodeContext,
-    replica::Replica,
+    raft::replica::Replica,
     server::error::{ApiError, status},
 };
 

@@ -18,7 +18,7 @@ use tonic_reflection::server::Builder as Reflection;
 
 use crate::{
     node::NodeContext,
-    peer::MESSAGE_BYTES_MAX,
+    raft::peer::MESSAGE_BYTES_MAX,
     security::{self, AuthzLayer},
 };
 

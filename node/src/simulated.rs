@@ -23,15 +23,16 @@ use openraft::{
 use tokio::{sync::watch, task::JoinSet, time::Instant};
 
 use crate::{
+    cluster::reports::{GenerationReports, Report},
     config::{Config, ConfigFile},
-    consistency::{self, Action, log_check::SentAppend, poll},
-    disk::DiskStatus,
-    elections,
     host::clock::FleetClock,
-    membership,
-    peer::Peers,
-    replica::{Replica, StoreParts},
-    reports::{GenerationReports, Report},
+    raft::{
+        consistency::{self, Action, log_check::SentAppend, poll},
+        disk::DiskStatus,
+        elections, membership,
+        peer::Peers,
+        replica::{Replica, StoreParts},
+    },
     rollout::{self, placement},
     security,
 };

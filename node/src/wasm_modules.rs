@@ -11,7 +11,7 @@ use flotilla_spec::{AppSpec, ModuleDigest};
 use sha2::{Digest as _, Sha256};
 use tracing::{info, warn};
 
-use crate::replica::Replica;
+use crate::raft::replica::Replica;
 
 /// The zstd compression level. Higher levels take many times as long and save little on a module.
 const ZSTD_LEVEL: i32 = 3;

@@ -12,12 +12,16 @@ use tracing::debug;
 
 use super::{GenerationKey, RunningState, state::retain_for_apps};
 use crate::{
+    cluster::{
+        member_update,
+        reports::{GenerationReports, Report},
+    },
     convert, extensions,
     load::{LoadMeter, per_minute},
-    member_update,
-    peer::channel::{PeerChannel, transfer_time},
-    replica::Replica,
-    reports::{GenerationReports, Report},
+    raft::{
+        peer::channel::{PeerChannel, transfer_time},
+        replica::Replica,
+    },
     rollout::observed::{Baseline, Generations},
 };
 

@@ -27,7 +27,7 @@ use super::{
     app_health::{AppHealth, AppHealthMap, awaiting_challenges, evaluate_app_health},
     envoy,
 };
-use crate::{config::Config, host::sockets, replica::Replica};
+use crate::{config::Config, host::sockets, raft::replica::Replica};
 
 /// How long to wait before trying again to open a port.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

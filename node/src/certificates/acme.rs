@@ -6,7 +6,7 @@ use std::{path::PathBuf, sync::Arc};
 use flotilla_raft_store::{CertificateChange, Change, Fleet, OrderChange};
 use tokio::sync::Mutex;
 
-use crate::{config::Config, replica::Replica, security};
+use crate::{config::Config, raft::replica::Replica, security};
 
 mod account;
 mod dns;

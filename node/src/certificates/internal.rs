@@ -12,7 +12,7 @@ use rcgen::{
 use tracing::info;
 
 use super::{acme::propose, plan::SigningJob};
-use crate::{host::clock, replica::Replica, security};
+use crate::{host::clock, raft::replica::Replica, security};
 
 /// How far `notBefore` of a leaf certificate is backdated, to tolerate clock skew.
 const BACKDATE: Duration = Duration::from_secs(24 * 3600);

@@ -24,7 +24,7 @@ use super::{
     plan::{CertificateValidity, ClockReadings, PlanInputs, SigningJob, Step, plan},
     timestamp,
 };
-use crate::{config::Config, host::clock, replica::Replica};
+use crate::{config::Config, host::clock, raft::replica::Replica};
 
 /// How often to plan when nothing has changed. Backoffs and certificates expire without any event.
 const INTERVAL: Duration = Duration::from_secs(1);

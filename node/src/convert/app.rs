@@ -10,12 +10,11 @@ use super::{
     app_status::{self, AppStatus},
     count,
     report::probe_to_pb,
-    rollout::rollout_state_to_text,
-    rollout::rollout_to_pb,
+    rollout::{rollout_state_to_text, rollout_to_pb},
     target::target_setting_to_pb,
 };
 use crate::{
-    reports::Reports,
+    cluster::reports::Reports,
     rollout::{
         observed::{GenerationReport, ObservedState, Readiness, Resolution},
         plan::WaitStatus,

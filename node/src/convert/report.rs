@@ -9,8 +9,8 @@ use flotilla_spec::AppName;
 
 use super::{MalformedMessage, member::port};
 use crate::{
-    disk::DiskStatus,
-    reports::{GenerationReports, Report},
+    cluster::reports::{GenerationReports, Report},
+    raft::disk::DiskStatus,
     rollout::observed::{
         AppLoad, Baseline, GenerationReport, Generations, NodeLoad, ProbeKind, ProbeReport, ProbeState,
         Readiness, Resolution, TargetReport,

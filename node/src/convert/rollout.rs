@@ -4,9 +4,13 @@ use flotilla_api::v1;
 use flotilla_raft_store::{Fleet, GenerationId, NodeId, Rollout, RolloutAction, RolloutState, Step};
 use flotilla_spec::{AppName, RolloutStrategy};
 
-use super::{MalformedMessage, app::digest_matches, app::readiness_to_text, count};
+use super::{
+    MalformedMessage,
+    app::{digest_matches, readiness_to_text},
+    count,
+};
 use crate::{
-    reports::Reports,
+    cluster::reports::Reports,
     rollout::{pace, plan::WaitStatus},
 };
 

@@ -6,11 +6,12 @@ use flotilla_api::v1;
 use flotilla_raft_store::{Availability, Drain, Fleet, Member, NodeId};
 use openraft::ServerState;
 
-use super::{
-    app_status::{self},
-    count,
+use super::{app_status, count};
+use crate::{
+    cluster::reports::Report,
+    raft::{membership, replica::Replica},
+    rollout::plan::stranded_apps,
 };
-use crate::{membership, replica::Replica, reports::Report, rollout::plan::stranded_apps};
 
 pub(crate) fn nodes_to_pb(replica: &Replica) -> Vec<v1::Node> {
     let fleet = replica.fleet();

@@ -11,13 +11,17 @@ use tracing::{error, info, warn};
 
 use super::{INIT_TIMEOUT, Node};
 use crate::{
+    cluster::{
+        member_update,
+        rejoin::{self, Rejoin},
+    },
     config::Config,
-    consistency::{self, Action, Destination, poll},
     host::data_dir,
     last_known_good::ServingState,
-    member_update,
-    rejoin::{self, Rejoin},
-    replica::Replica,
+    raft::{
+        consistency::{self, Action, Destination, poll},
+        replica::Replica,
+    },
     security,
     server::error::ApiError,
 };

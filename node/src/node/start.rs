@@ -22,10 +22,10 @@ use super::{
 };
 use crate::{
     admin,
+    cluster::{join, rejoin::Rejoin},
     config::Config,
     host::{data_dir, sockets},
-    join, peer,
-    rejoin::Rejoin,
+    raft::peer,
     security, server,
     telemetry::{metrics::Exporter, otlp, traffic_history},
 };

@@ -14,7 +14,7 @@ use flotilla_raft_store::{Fleet, GenerationId, NodeId};
 use flotilla_spec::AppName;
 use imbl::OrdMap;
 
-use crate::disk::DiskStatus;
+use crate::raft::disk::DiskStatus;
 
 /// A node's reports on all generations that it runs or was assigned. Clones share their contents.
 pub(crate) type Generations = OrdMap<(AppName, GenerationId), Arc<GenerationReport>>;

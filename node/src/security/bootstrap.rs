@@ -14,7 +14,7 @@ use super::{
     seal::DataKey,
     set_identity, tokens,
 };
-use crate::{config::Config, host::clock, replica::FIRST_NODE};
+use crate::{config::Config, host::clock, raft::replica::FIRST_NODE};
 
 /// File that holds the security state for the cluster's first command, in case the first node stops before it writes
 /// that command.

@@ -9,7 +9,7 @@ use flotilla_raft_store::{Fleet, Invitee, KeyDigest, NodeId, Role, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::{KeyStatus, Origin, key_status_in};
-use crate::{host::clock, replica::Replica};
+use crate::{host::clock, raft::replica::Replica};
 
 /// The source of a connection to the cluster port, and the credentials that the client presented.
 #[derive(Clone, Debug)]

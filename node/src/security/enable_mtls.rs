@@ -30,8 +30,7 @@ use super::{
 use crate::{
     config::Config,
     host::clock,
-    peer,
-    replica::Replica,
+    raft::{peer, replica::Replica},
     server::error::{ApiError, status},
 };
 

@@ -19,9 +19,9 @@ use super::{
     users::verify_token,
 };
 use crate::{
+    cluster::rejoin,
     host::clock,
-    rejoin,
-    replica::Replica,
+    raft::replica::Replica,
     server::error::{ApiError, rejected, status},
 };
 

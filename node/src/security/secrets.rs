@@ -17,7 +17,7 @@ use super::{DataKey, data_key, join_tokens::internal_error, secret_files::Stagin
 use crate::{
     agent::translate::{NodeSettings, translate},
     certificates,
-    replica::Replica,
+    raft::replica::Replica,
     server::error::{ApiError, status},
     wasm_modules::FilterModules,
 };

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     host::clock,
-    replica::Replica,
+    raft::replica::Replica,
     server::error::{ApiError, status},
 };
 

@@ -9,10 +9,9 @@ use super::{
     spawn_blocking,
 };
 use crate::{
-    consistency::poll,
     convert,
     node::{MembershipRequest, NodeContext},
-    replica::Replica,
+    raft::{consistency::poll, replica::Replica},
 };
 
 /// Compares a store that this node has set aside with the current fleet state. An empty `store_name` selects the newest

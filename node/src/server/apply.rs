@@ -14,10 +14,9 @@ use super::{
 };
 use crate::{
     certificates, convert, extensions,
-    replica::Replica,
+    raft::replica::Replica,
     rollout::placement::{self, LivenessSets, PortLoads},
-    security,
-    teams::Scope,
+    security::{self, teams::Scope},
 };
 
 /// Returns the change that applies the apps, if the caller may apply all of them.

@@ -9,9 +9,11 @@ use tonic::{Request, Status};
 
 use super::error::ApiError;
 use crate::{
-    replica::Replica,
-    security::{self, Caller, Principal},
-    teams::{Denial, Scope, Visibility},
+    raft::replica::Replica,
+    security::{
+        self, Caller, Principal,
+        teams::{Denial, Scope, Visibility},
+    },
 };
 
 #[derive(Clone)]

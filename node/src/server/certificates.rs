@@ -9,7 +9,7 @@ use super::{
     error::rejected,
     forward::{self, on_leader},
 };
-use crate::{certificates, node::NodeContext, replica::Replica, teams::Visibility};
+use crate::{certificates, node::NodeContext, raft::replica::Replica, security::teams::Visibility};
 
 pub(super) struct Service {
     pub(super) shared: NodeContext,

@@ -23,10 +23,10 @@ use super::{
     recover, restore, spawn_blocking,
 };
 use crate::{
-    bootstrap::{self, BootstrapTicket, InitOutcome},
+    cluster::bootstrap::{self, BootstrapTicket, InitOutcome},
     convert,
     node::{MembershipRequest, NodeContext},
-    peer::{MESSAGE_BYTES_MAX, channel::PeerChannel},
+    raft::peer::{MESSAGE_BYTES_MAX, channel::PeerChannel},
     security::{self, BootstrapAdmin, BootstrapResult, Principal},
 };
 

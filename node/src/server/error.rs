@@ -9,7 +9,7 @@ use flotilla_raft_store::{NodeId, ProposeError, Rejection, TooNew};
 use flotilla_spec::AppName;
 use tonic::{Code, Status};
 
-use crate::teams::Denial;
+use crate::security::teams::Denial;
 
 /// An API error other than a `Rejection` from `Fleet::apply`.
 #[derive(Debug, thiserror::Error)]

@@ -15,8 +15,11 @@ use tonic::{Code, Request, Status, Streaming, transport::Channel};
 
 use super::{error::ApiError, fleet, forward};
 use crate::{
-    diagnostics, host::clock, node::NodeContext, peer::channel::PeerChannel, replica::Replica,
-    teams::Visibility,
+    cluster::diagnostics,
+    host::clock,
+    node::NodeContext,
+    raft::{peer::channel::PeerChannel, replica::Replica},
+    security::teams::Visibility,
 };
 
 /// How long a peer may take to send its diagnostics, and to send its files for a bug report.

@@ -24,8 +24,10 @@ use crate::{
     convert,
     node::NodeContext,
     rollout::pace,
-    security,
-    teams::{Scope, Visibility},
+    security::{
+        self,
+        teams::{Scope, Visibility},
+    },
 };
 
 pub(super) struct Service {

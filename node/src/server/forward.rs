@@ -6,7 +6,10 @@ use std::time::Duration;
 use tonic::{Request, Status, transport::Channel};
 
 use super::error::ApiError;
-use crate::{peer::channel::PeerChannel, replica::Replica, security};
+use crate::{
+    raft::{peer::channel::PeerChannel, replica::Replica},
+    security,
+};
 
 /// Metadata key that marks a forwarded request. It prevents a forwarding loop between two nodes that disagree about the
 /// leader.

@@ -22,7 +22,10 @@ use tonic::{Code, Request, Status};
 
 use super::{fleet, forward, watches::EventWatch};
 use crate::{
-    convert, node::NodeContext, peer::channel::PeerChannel, replica::Replica, teams::Visibility,
+    convert,
+    node::NodeContext,
+    raft::{peer::channel::PeerChannel, replica::Replica},
+    security::teams::Visibility,
     telemetry::metrics::TapSessionGuard,
 };
 

@@ -15,7 +15,7 @@ use super::{
     authorized::CallerContext,
     error::{ApiError, rejected},
 };
-use crate::{replica::Replica, wasm_modules};
+use crate::{raft::replica::Replica, wasm_modules};
 
 pub(super) async fn put(
     caller: &CallerContext,

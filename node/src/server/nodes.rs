@@ -9,7 +9,7 @@ use flotilla_raft_store::{
 use tonic::Status;
 
 use super::{error::ApiError, names};
-use crate::{elections, replica::Replica};
+use crate::raft::{elections, replica::Replica};
 
 /// Translates a `SetNodeRequest` into a change of the fleet. PURE.
 pub(super) fn change(fleet: &Fleet, request: &v1::SetNodeRequest) -> Result<(NodeId, Change), Status> {

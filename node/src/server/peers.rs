@@ -19,8 +19,7 @@ use crate::{
     balancer::sync::{self, SyncError},
     convert,
     node::NodeContext,
-    peer::channel::PeerChannel,
-    replica::Replica,
+    raft::{peer::channel::PeerChannel, replica::Replica},
     security,
 };
 

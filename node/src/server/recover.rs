@@ -10,7 +10,10 @@ use flotilla_raft_store::{Fleet, NodeId};
 use tonic::Status;
 
 use super::error::ApiError;
-use crate::{config::Config, consistency::poll, elections::is_voter, replica::Replica};
+use crate::{
+    config::Config,
+    raft::{consistency::poll, elections::is_voter, replica::Replica},
+};
 
 /// The state of another member, as polled by this node.
 #[derive(Clone, Debug, PartialEq, Eq)]

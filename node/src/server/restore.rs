@@ -22,7 +22,7 @@ use super::{
 use crate::{
     convert,
     host::clock,
-    replica::Replica,
+    raft::replica::Replica,
     security::recovery::{self, Keyring},
 };
 

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     convert,
     node::NodeContext,
-    teams::{self, Denial},
+    security::teams::{self, Denial},
 };
 
 pub(super) struct Service {

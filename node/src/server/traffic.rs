@@ -12,9 +12,8 @@ use super::{fleet, forward};
 use crate::{
     host::clock,
     node::NodeContext,
-    peer::channel::PeerChannel,
-    replica::Replica,
-    teams::Visibility,
+    raft::{peer::channel::PeerChannel, replica::Replica},
+    security::teams::Visibility,
     telemetry::traffic_history::{STEP_MS, Steps, current_step, merge, steps_to_pb},
 };
 

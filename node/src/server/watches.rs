@@ -19,8 +19,8 @@ use crate::{
         export::{self, Export},
     },
     convert,
-    replica::Replica,
-    teams::Visibility,
+    raft::replica::Replica,
+    security::teams::Visibility,
 };
 
 /// How often a watch is refreshed without a notification, because the ages in `waiting` change over time.

@@ -10,7 +10,7 @@ use flotilla_spec::Replicas;
 use metrics::{counter, gauge, histogram};
 use tonic::Code;
 
-use crate::{balancer::status::Health, certificates, node::NodeContext, replica::Replica};
+use crate::{balancer::status::Health, certificates, node::NodeContext, raft::replica::Replica};
 
 mod families;
 mod gc;

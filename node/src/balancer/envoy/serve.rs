@@ -33,8 +33,7 @@ use crate::{
         fence,
         status::Client,
     },
-    peer,
-    replica::Replica,
+    raft::{peer, replica::Replica},
     server::incoming,
 };
 
@@ -195,7 +194,7 @@ impl<S: Session> Responder<S> {
                 },
                 changed = this.services.changed() => if changed.is_err() { return None },
                 changed = this.metrics.changed() => {
-                    if changed.is_err() || crate::replica::leader_term(&this.metrics.borrow_and_update()) != Some(this.term) {
+                    if changed.is_err() || crate::raft::replica::leader_term(&this.metrics.borrow_and_update()) != Some(this.term) {
                         return Some((Err(Status::unavailable("this node is no longer the leader")), None));
                     }
                 }

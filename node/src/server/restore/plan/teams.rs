@@ -6,7 +6,7 @@ use flotilla_raft_store::{Change, Object, TeamChange};
 use flotilla_spec::{AppSpec, Resource};
 
 use super::RestorePlanner;
-use crate::teams::Scope;
+use crate::security::teams::Scope;
 
 impl RestorePlanner<'_> {
     /// Restores missing teams. An existing team keeps its grants: an old backup must not undo a revocation.

@@ -3,7 +3,7 @@
 use flotilla_raft_store::Fleet;
 
 use super::{Visibility, violations};
-use crate::diagnostics::Finding;
+use crate::cluster::diagnostics::Finding;
 
 pub(crate) fn findings(fleet: &Fleet, visibility: &Visibility) -> Vec<Finding> {
     let violations =

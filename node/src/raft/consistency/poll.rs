@@ -11,7 +11,10 @@ use super::decide::{
     ClusterRef, ClusterRelation, ClusterView, Difference, LocalNode, LogState, MembershipStatus, PeerState,
     RelatedNode,
 };
-use crate::{convert, peer, replica::Replica};
+use crate::{
+    convert,
+    raft::{peer, replica::Replica},
+};
 
 /// How long to wait for a peer's response. It is short because this node may be the first of the cluster to start.
 const TIMEOUT: Duration = Duration::from_millis(500);

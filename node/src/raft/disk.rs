@@ -11,7 +11,7 @@ use std::{sync::Arc, time::Duration};
 use flotilla_raft_store::StoreStatus;
 use tracing::{info, warn};
 
-use crate::replica::Replica;
+use crate::raft::replica::Replica;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -4,7 +4,7 @@ use flotilla_api::v1;
 use flotilla_raft_store::{Alarm, NodeId};
 
 use super::decide::Difference;
-use crate::replica::Replica;
+use crate::raft::replica::Replica;
 
 impl Replica {
     /// Returns the stored alarms, which an operator must clear, followed by the active ones, which end when their cause

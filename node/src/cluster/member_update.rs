@@ -7,7 +7,10 @@ use flotilla_raft_store::{Change, Fleet, Member};
 use tokio::time::Instant;
 use tracing::{debug, info};
 
-use crate::{convert, peer, replica::Replica};
+use crate::{
+    convert,
+    raft::{peer, replica::Replica},
+};
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for the leader to contact a node that has just joined.

@@ -21,7 +21,12 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
-use crate::{elections, member_update, node::MembershipRequest, replica::Replica, server::error::ApiError};
+use crate::{
+    cluster::member_update,
+    node::MembershipRequest,
+    raft::{elections, replica::Replica},
+    server::error::ApiError,
+};
 
 mod alarms;
 mod decide;

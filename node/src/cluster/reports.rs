@@ -15,7 +15,7 @@ use imbl::ordmap::DiffItem;
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
-    disk::DiskStatus,
+    raft::disk::DiskStatus,
     rollout::observed::{
         Baseline, GenerationReport, Generations, NodeLoad, ObservedNode, ObservedState, Readiness,
     },

@@ -14,11 +14,11 @@ use tonic::{Code, Status};
 use tracing::{info, warn};
 
 use crate::{
+    cluster::rejoin::Rejoin,
     config::Config,
     convert,
     node::{MembershipRequest, NodeContext},
-    peer,
-    rejoin::Rejoin,
+    raft::peer,
     security,
     server::error::ApiError,
 };

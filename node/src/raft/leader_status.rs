@@ -9,7 +9,7 @@ use flotilla_raft_store::{Fleet, NodeId};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::replica::Replica;
+use crate::raft::replica::Replica;
 
 /// A node's current leader, if any, and when that last changed.
 #[derive(Clone, Copy, Debug)]

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, time::Instant};
 use tracing::{debug, warn};
 
-use crate::{host::data_dir, replica::Replica};
+use crate::{host::data_dir, raft::replica::Replica};
 
 const FILE: &str = "progress.json";
 /// Minimum interval between two writes of the progress file.

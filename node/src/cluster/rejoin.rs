@@ -16,11 +16,11 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::{
+    cluster::join,
     convert,
     host::data_dir,
-    join,
     node::{MembershipRequest, NodeContext},
-    peer,
+    raft::peer,
 };
 
 const FILE: &str = "rejoin.json";
@@ -65,7 +65,7 @@ impl Rejoin {
     pub(crate) fn begin(
         data_dir: &Path,
         identity: &Identity,
-        destination: crate::consistency::Destination,
+        destination: crate::raft::consistency::Destination,
     ) -> anyhow::Result<Self> {
         let rejoin = Self {
             former: (destination.cluster.id != identity.cluster).then(|| identity.cluster.0.clone()),
@@ -273,7 +273,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        consistency::Destination,
+        raft::consistency::Destination,
         rollout::plan::testing::{TestLog, member},
     };
 

@@ -15,7 +15,7 @@ use openraft::{BasicNode, ChangeMembers, Raft, RaftMetrics, ServerState};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::{replica::Replica, reports::Reports};
+use crate::{cluster::reports::Reports, raft::replica::Replica};
 
 /// Maximum number of voters. More would slow down every commit, and only tolerate unrealistic failures.
 pub(crate) const VOTERS_MAX: usize = 5;

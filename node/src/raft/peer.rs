@@ -25,7 +25,7 @@ use tokio_util::either::Either;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::{
-    consistency::log_check::AckedIndexes,
+    raft::consistency::log_check::AckedIndexes,
     security::{self, ClientTls, TlsMode},
 };
 

@@ -23,7 +23,7 @@ use tonic::{Code, Status};
 
 use crate::{
     node::{MembershipRequest, NodeContext},
-    peer,
+    raft::peer,
     security::{BootstrapAdmin, BootstrapResult},
     server::error::ApiError,
 };

@@ -12,8 +12,8 @@ use crate::{
     certificates, convert,
     host::clock,
     node::NodeContext,
-    replica::Replica,
-    teams::{self, Visibility},
+    raft::replica::Replica,
+    security::teams::{self, Visibility},
 };
 
 pub(crate) mod dump;
@@ -95,7 +95,7 @@ fn alarm_finding(alarm: v1::Alarm) -> v1::Finding {
 }
 
 /// Reports a read-only or failing disk. It may have free space, so the host checks do not detect it.
-fn disk_finding(disk: crate::disk::DiskStatus) -> Option<v1::Finding> {
+fn disk_finding(disk: crate::raft::disk::DiskStatus) -> Option<v1::Finding> {
     let help = "free up space, or remount the disk read-write; the node does not need a restart".to_owned();
     let finding = Finding { is_problem: true, code: "W0702", message: disk.problem, help };
     disk.is_unwritable.then(|| convert::finding_to_pb(finding))
