@@ -25,25 +25,30 @@ use crate::{
         probe::Probes,
         startup::SharedPorts,
         state::{GenerationRecords, GenerationRejection, RuntimeInfo, app_range},
+        wasm_modules::ModuleCache,
     },
     certificates,
     config::Config,
+    coordinator::observed::{GenerationReport, Generations, Readiness},
     failpoints::{self, Failpoint},
-    rollout::observed::{GenerationReport, Generations, Readiness},
     security::{self, teams},
     telemetry::metrics,
-    wasm_modules::ModuleCache,
 };
 
 mod acme_challenges;
 mod crash_journal;
+pub(crate) mod docker;
 mod drain;
+pub(crate) mod extensions;
+pub(crate) mod last_known_good;
+pub(crate) mod load;
 pub(crate) mod plan;
 mod probe;
 mod report;
 mod startup;
 mod state;
 pub(crate) mod translate;
+pub(crate) mod wasm_modules;
 
 pub(crate) use crash_journal::CrashJournal;
 pub(crate) use probe::ProbeSettings;

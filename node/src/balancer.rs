@@ -26,6 +26,7 @@ use crate::{
     telemetry::metrics,
 };
 
+pub(crate) mod addresses;
 pub(crate) mod app_health;
 pub(crate) mod checks;
 pub(crate) mod desired;

@@ -5,7 +5,7 @@ use flotilla_api::{Token, v1};
 use flotilla_raft_store::codec::raft::decode_snapshot_meta;
 use prost::Message;
 
-pub use crate::rollout::plan::simulation::rollout_plan;
+pub use crate::coordinator::plan::simulation::rollout_plan;
 use crate::{convert, security};
 
 /// Decodes the same bytes as each RPC message that needs validation. Each must be accepted or rejected without a panic.

@@ -10,7 +10,6 @@ extern crate flotilla_panics as tokio;
 
 // Configuration and process setup.
 pub mod config;
-mod extensions;
 mod node;
 mod standalone;
 
@@ -22,15 +21,9 @@ mod security;
 // Controllers that run on the leader.
 mod balancer;
 mod certificates;
-mod rollout;
 
 // Applying the desired state on every node.
 mod agent;
-mod balancer_addresses;
-mod containers;
-mod last_known_good;
-mod load;
-mod wasm_modules;
 
 // The gRPC and HTTP APIs.
 mod admin;
@@ -51,12 +44,12 @@ pub mod fuzz;
 #[doc(hidden)]
 pub mod simulated;
 
+pub use agent::extensions::extend;
 pub use cluster::diagnostics::{
     Finding,
     preflight::{HostInfo, check_host},
 };
 pub use config::check::{CheckReport, check};
-pub use extensions::extend;
 /// The data plane, with the types needed to implement layers, signers and load balancing strategies.
 pub use flotilla_proxy as proxy;
 pub use flotilla_proxy::Extensions;
@@ -71,6 +64,7 @@ pub use telemetry::logging::log_filter;
 
 mod cluster;
 mod compat;
+mod coordinator;
 mod host;
 mod raft;
 mod telemetry;

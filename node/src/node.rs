@@ -29,23 +29,25 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 use crate::{
-    agent::{self, Agent, CrashJournal},
+    agent::{
+        self, Agent, CrashJournal, extensions,
+        last_known_good::{self, ServingState},
+        wasm_modules,
+    },
     balancer::{
-        self,
+        self, addresses,
         app_health::{AppHealthMap, evaluate_app_health},
     },
-    balancer_addresses, certificates,
+    certificates,
     cluster::{bootstrap::BootstrapElection, join, member_update, rejoin::Rejoin},
     config::Config,
-    extensions,
+    coordinator,
     host::{allocator, fd_limit},
-    last_known_good::{self, ServingState},
     raft::{
         consistency::{self, Destination},
         disk, elections, leader_status, membership,
         replica::{self, FIRST_NODE, Replica},
     },
-    rollout,
     security::{self, BootstrapAdmin, BootstrapResult},
     server::error::ApiError,
     telemetry::{
@@ -53,7 +55,6 @@ use crate::{
         metrics::{self, Exporter},
         traffic_history::TrafficHistory,
     },
-    wasm_modules,
 };
 
 mod restart;
@@ -426,7 +427,7 @@ impl Node {
             config,
             CrashJournal::open(&config.data_dir),
         );
-        self.spawn("balancer addresses", balancer_addresses::run(self.shared.clone(), desired.subscribe()));
+        self.spawn("balancer addresses", addresses::run(self.shared.clone(), desired.subscribe()));
         self.spawn("agent", agent.run(self.closing.clone()));
         if let Some(file) = self.last_known_good_file.take() {
             self.tasks.spawn(last_known_good::persist(file, desired.subscribe(), self.stop.clone()));
@@ -529,7 +530,7 @@ impl Node {
         tasks.spawn("announce", member_update::run(replica.clone(), self.shared.config.join.clone()));
         tasks.spawn("membership", membership::run(replica.clone()));
         tasks.spawn("certificate", security::renewal_loop(replica.clone(), self.shared.config.clone()));
-        tasks.spawn("rollout", rollout::run(replica.clone()));
+        tasks.spawn("rollout", coordinator::run(replica.clone()));
         tasks.spawn("modules", wasm_modules::run(replica.clone()));
         tasks.spawn("certificates", certificates::run(replica.clone(), self.shared.config.clone()));
         tasks.spawn("balancer", balancer::run(replica.clone()));

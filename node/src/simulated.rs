@@ -25,6 +25,7 @@ use tokio::{sync::watch, task::JoinSet, time::Instant};
 use crate::{
     cluster::reports::{GenerationReports, Report},
     config::{Config, ConfigFile},
+    coordinator::{self, placement},
     host::clock::FleetClock,
     raft::{
         consistency::{self, Action, log_check::SentAppend, poll},
@@ -33,7 +34,6 @@ use crate::{
         peer::Peers,
         replica::{Replica, StoreParts},
     },
-    rollout::{self, placement},
     security,
 };
 
@@ -186,7 +186,7 @@ impl Member {
     {
         let (replica, verdict) = (self.replica.clone(), self.verdict.clone());
         self.tasks.spawn(elections::run(replica.clone(), pre_vote));
-        self.tasks.spawn(rollout::run(replica.clone()));
+        self.tasks.spawn(coordinator::run(replica.clone()));
         self.tasks.spawn(membership::run(replica.clone()));
         self.tasks.spawn(async move {
             verdict.send_replace(Verdict::of(consistency::watch(&replica, &poller).await));

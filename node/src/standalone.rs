@@ -14,10 +14,12 @@ use flotilla_raft_store::GenerationId;
 use flotilla_spec::{AppName, AppSpec, Filter, ModuleDigest, Modules, Protocol};
 
 use crate::{
-    agent::translate::{self, NodeSettings},
-    extensions,
+    agent::{
+        extensions,
+        translate::{self, NodeSettings},
+        wasm_modules::FilterModules,
+    },
     host::{allocator, fd_limit},
-    wasm_modules::FilterModules,
 };
 
 /// How long a change waits for the first health check of its targets, so that an unresponsive target cannot delay the

@@ -13,7 +13,7 @@ use flotilla_spec::{AppName, AppSpec, Probe};
 use imbl::OrdMap;
 
 use super::{GenerationKey, state::app_range};
-use crate::rollout::observed::{
+use crate::coordinator::observed::{
     GenerationReport, ProbeKind, ProbeReport, ProbeState, Readiness, Resolution, TargetReport,
 };
 

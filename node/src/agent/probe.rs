@@ -22,7 +22,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::GenerationKey;
 use crate::{
-    rollout::observed::{ProbeKind, ProbeReport, ProbeState},
+    coordinator::observed::{ProbeKind, ProbeReport, ProbeState},
     telemetry::metrics,
 };
 

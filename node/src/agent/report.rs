@@ -12,17 +12,20 @@ use tracing::debug;
 
 use super::{GenerationKey, RunningState, state::retain_for_apps};
 use crate::{
+    agent::{
+        extensions,
+        load::{LoadMeter, per_minute},
+    },
     cluster::{
         member_update,
         reports::{GenerationReports, Report},
     },
-    convert, extensions,
-    load::{LoadMeter, per_minute},
+    convert,
+    coordinator::observed::{Baseline, Generations},
     raft::{
         peer::channel::{PeerChannel, transfer_time},
         replica::Replica,
     },
-    rollout::observed::{Baseline, Generations},
 };
 
 /// Sends a report to the leader at every heartbeat, and immediately after a change.

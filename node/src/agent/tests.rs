@@ -11,7 +11,7 @@ use flotilla_spec::AppSpec;
 use tokio::{net::TcpListener, task::JoinSet};
 
 use super::*;
-use crate::rollout::{
+use crate::coordinator::{
     observed::{GenerationReport, ProbeState},
     plan::testing::member,
 };

@@ -14,7 +14,7 @@ use flotilla_proxy::{
 use flotilla_raft_store::GenerationId;
 use flotilla_spec as spec;
 
-use crate::{certificates, security::PREFIX, wasm_modules::FilterModules};
+use crate::{agent::wasm_modules::FilterModules, certificates, security::PREFIX};
 
 mod access;
 mod log;

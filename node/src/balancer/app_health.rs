@@ -92,7 +92,7 @@ mod tests {
     use flotilla_raft_store::{Assignment, Change, Desired, GenerationId, Timestamp};
 
     use super::*;
-    use crate::rollout::plan::testing::{TestLog, app};
+    use crate::coordinator::plan::testing::{TestLog, app};
 
     const ME: NodeId = NodeId(1);
 

@@ -124,7 +124,7 @@ mod tests {
     use flotilla_raft_store::{Change, NodeId};
 
     use super::*;
-    use crate::rollout::plan::testing::{TestLog, member};
+    use crate::coordinator::plan::testing::{TestLog, member};
 
     #[test]
     fn an_address_needs_a_host_and_a_port_and_the_error_names_the_problem() {

@@ -273,8 +273,8 @@ mod tests {
 
     use super::*;
     use crate::{
+        coordinator::plan::testing::{TestLog, member},
         raft::consistency::Destination,
-        rollout::plan::testing::{TestLog, member},
     };
 
     fn identity(node: u64) -> Identity {

@@ -15,10 +15,10 @@ use imbl::ordmap::DiffItem;
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
-    raft::disk::DiskStatus,
-    rollout::observed::{
+    coordinator::observed::{
         Baseline, GenerationReport, Generations, NodeLoad, ObservedNode, ObservedState, Readiness,
     },
+    raft::disk::DiskStatus,
 };
 
 mod events;
@@ -42,7 +42,7 @@ pub(crate) struct Report {
     pub(crate) stopping: bool,
     pub(crate) disk: DiskStatus,
     pub(crate) confirmed_drains: BTreeSet<AppName>,
-    /// The extensions that specs can use on this node, but not necessarily on others; see [`crate::extensions`].
+    /// The extensions that specs can use on this node, but not necessarily on others; see [`crate::agent::extensions`].
     pub(crate) extensions: Arc<BTreeSet<String>>,
     pub(crate) stats: BTreeMap<(AppName, GenerationId), GenerationStats>,
     pub(crate) baselines: BTreeMap<(AppName, GenerationId), Baseline>,

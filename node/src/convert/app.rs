@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     cluster::reports::Reports,
-    rollout::{
+    coordinator::{
         observed::{GenerationReport, ObservedState, Readiness, Resolution},
         plan::WaitStatus,
     },

@@ -8,7 +8,7 @@ use std::{ops::RangeInclusive, sync::Arc, time::Duration};
 use flotilla_raft_store::{App, Desired, Fleet, GenerationId, Member, NodeId};
 use flotilla_spec::{AppName, Replicas};
 
-use crate::rollout::{
+use crate::coordinator::{
     observed::{GenerationReport, ObservedNode, ObservedState, Readiness, TargetReport},
     placement,
 };
@@ -203,7 +203,7 @@ mod tests {
     use flotilla_raft_store::{ApplyApp, Change, Step, Transition};
 
     use super::*;
-    use crate::rollout::{
+    use crate::coordinator::{
         observed::Resolution,
         plan::testing::{TestLog, app, member, report, spec},
     };

@@ -9,7 +9,7 @@ use super::{
     app::{app_outcome_to_pb, failed_apply_to_pb},
     rollout::strategy_to_text,
 };
-use crate::rollout::change::{self, NodeChange};
+use crate::coordinator::change::{self, NodeChange};
 
 pub(crate) fn plan_to_pb(before: &Fleet, after: &Fleet, changes: &[AppChanged]) -> v1::PlanAppsReply {
     let apps: Vec<_> = changes.iter().map(|changed| app_plan_to_pb(before, after, changed)).collect();

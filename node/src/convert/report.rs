@@ -10,11 +10,11 @@ use flotilla_spec::AppName;
 use super::{MalformedMessage, member::port};
 use crate::{
     cluster::reports::{GenerationReports, Report},
-    raft::disk::DiskStatus,
-    rollout::observed::{
+    coordinator::observed::{
         AppLoad, Baseline, GenerationReport, Generations, NodeLoad, ProbeKind, ProbeReport, ProbeState,
         Readiness, Resolution, TargetReport,
     },
+    raft::disk::DiskStatus,
 };
 
 pub(super) fn load_to_pb(load: &NodeLoad) -> v1::NodeLoad {

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     cluster::reports::Reports,
-    rollout::{pace, plan::WaitStatus},
+    coordinator::{pace, plan::WaitStatus},
 };
 
 /// Converts the rollout of a generation. `waiting` must be sorted by app, as it is in a plan.

@@ -9,8 +9,8 @@ use openraft::ServerState;
 use super::{app_status, count};
 use crate::{
     cluster::reports::Report,
+    coordinator::plan::stranded_apps,
     raft::{membership, replica::Replica},
-    rollout::plan::stranded_apps,
 };
 
 pub(crate) fn nodes_to_pb(replica: &Replica) -> Vec<v1::Node> {

@@ -11,13 +11,13 @@ use tracing::{error, info, warn};
 
 use super::{INIT_TIMEOUT, Node};
 use crate::{
+    agent::last_known_good::ServingState,
     cluster::{
         member_update,
         rejoin::{self, Rejoin},
     },
     config::Config,
     host::data_dir,
-    last_known_good::ServingState,
     raft::{
         consistency::{self, Action, Destination, poll},
         replica::Replica,

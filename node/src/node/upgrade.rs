@@ -37,7 +37,10 @@ use self::{
     supervisor::StopSignals,
 };
 use super::{Node, NodeContext};
-use crate::{agent::RunningState, host::sockets, last_known_good::ServingState};
+use crate::{
+    agent::{RunningState, last_known_good::ServingState},
+    host::sockets,
+};
 
 pub(super) mod client_policies;
 pub(crate) mod control_socket;

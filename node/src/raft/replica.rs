@@ -24,6 +24,10 @@ use crate::{
     },
     cluster::{duplicate_identity::DuplicateDetector, reports::Reports},
     config::Config,
+    coordinator::{
+        observed::{self, BalancerDrainStatus, ObservedBalancer},
+        plan::WaitStatus,
+    },
     host::clock::{self, FleetClock},
     raft::{
         consistency::{
@@ -34,10 +38,6 @@ use crate::{
         elections::LeadershipState,
         leader_status::LeaderStatus,
         peer::{Peers, network::Network},
-    },
-    rollout::{
-        observed::{self, BalancerDrainStatus, ObservedBalancer},
-        plan::WaitStatus,
     },
     security,
     server::error::ApiError,

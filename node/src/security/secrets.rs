@@ -15,11 +15,13 @@ use tonic::Status;
 
 use super::{DataKey, data_key, join_tokens::internal_error, secret_files::StagingDir, users::require_mtls};
 use crate::{
-    agent::translate::{NodeSettings, translate},
+    agent::{
+        translate::{NodeSettings, translate},
+        wasm_modules::FilterModules,
+    },
     certificates,
     raft::replica::Replica,
     server::error::{ApiError, status},
-    wasm_modules::FilterModules,
 };
 
 /// Prefix with which specs refer to a secret.

@@ -13,9 +13,10 @@ use super::{
     modules,
 };
 use crate::{
-    certificates, convert, extensions,
+    agent::extensions,
+    certificates, convert,
+    coordinator::placement::{self, LivenessSets, PortLoads},
     raft::replica::Replica,
-    rollout::placement::{self, LivenessSets, PortLoads},
     security::{self, teams::Scope},
 };
 

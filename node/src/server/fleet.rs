@@ -22,8 +22,8 @@ use super::{
 use crate::{
     balancer::validate,
     convert,
+    coordinator::pace,
     node::NodeContext,
-    rollout::pace,
     security::{
         self,
         teams::{Scope, Visibility},

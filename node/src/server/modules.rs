@@ -15,7 +15,7 @@ use super::{
     authorized::CallerContext,
     error::{ApiError, rejected},
 };
-use crate::{raft::replica::Replica, wasm_modules};
+use crate::{agent::wasm_modules, raft::replica::Replica};
 
 pub(super) async fn put(
     caller: &CallerContext,

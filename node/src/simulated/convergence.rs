@@ -4,7 +4,7 @@ use flotilla_raft_store::{Fleet, GenerationState, NodeId, Promotion, RolloutStat
 use flotilla_spec::AppName;
 
 use super::fake_proxy::FakeProxy;
-use crate::rollout::pace;
+use crate::coordinator::pace;
 
 /// Whether a rollout is blocked until a user promotes or resumes it, or waits for another app's rollout that is.
 fn waits_for_a_user(fleet: &Fleet, name: &AppName) -> bool {

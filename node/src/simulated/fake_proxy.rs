@@ -15,7 +15,7 @@ use crate::{
         GenerationKey,
         plan::{self as agent, Action, GenerationPhase},
     },
-    rollout::observed::{GenerationReport, Generations, Readiness},
+    coordinator::observed::{GenerationReport, Generations, Readiness},
 };
 
 pub(crate) struct FakeProxy {

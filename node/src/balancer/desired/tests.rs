@@ -3,7 +3,7 @@ use std::{sync::Arc, time::Duration};
 use flotilla_raft_store::{Availability, Change, GenerationState};
 
 use super::*;
-use crate::rollout::{
+use crate::coordinator::{
     observed::TargetReport,
     plan::testing::{self, TestLog, app, spec},
 };
@@ -96,7 +96,7 @@ impl Scenario {
 fn target(available: u32) -> TargetReport {
     TargetReport {
         target: "10.0.0.1:80".to_owned(),
-        resolution: crate::rollout::observed::Resolution::Resolved,
+        resolution: crate::coordinator::observed::Resolution::Resolved,
         endpoints: 1,
         available,
         ejected: 0,

@@ -52,7 +52,7 @@ fn is_loopback(host: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rollout::plan::testing::member;
+    use crate::coordinator::plan::testing::member;
 
     #[test]
     fn the_scrape_address_is_reachable_from_other_hosts() {

@@ -53,7 +53,7 @@ mod tests {
     use flotilla_raft_store::{ApplyApp, Change, Step, Transition};
 
     use super::*;
-    use crate::rollout::plan::testing::{TestLog, app, spec};
+    use crate::coordinator::plan::testing::{TestLog, app, spec};
 
     fn port(port: u16, state: PortState) -> PortStatus {
         PortStatus { address: [0, 0, 0, 0].into(), port, carrier: TransportProtocol::Tcp, state }

@@ -35,9 +35,9 @@ use super::{
 use crate::{
     agent::{Agent, CrashJournal, RunningState},
     config::Config,
+    coordinator::observed::Readiness,
     failpoints::{self, Failpoint},
     host::sockets,
-    rollout::observed::Readiness,
 };
 
 /// How often this process checks that the supervisor is still running.

@@ -8,7 +8,7 @@ use flotilla_spec::AppSpec;
 use serde_json::{Value, json};
 
 use super::{grants::missing_grants, *};
-use crate::rollout::plan::testing::{TestLog, app, member};
+use crate::coordinator::plan::testing::{TestLog, app, member};
 
 /// A secured cluster with the teams `shop` and `bank`. Each has one resource of every kind, named after the team.
 /// Resources named `nobody` have neither an owner nor a grant.

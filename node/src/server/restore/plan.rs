@@ -16,7 +16,7 @@ use flotilla_raft_store::{
 };
 use flotilla_spec::{AppName, AppSpec, Replicas};
 
-use crate::{rollout::pace, security::recovery::Keyring};
+use crate::{coordinator::pace, security::recovery::Keyring};
 
 mod keys;
 mod ports;

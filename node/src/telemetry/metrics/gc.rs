@@ -121,7 +121,7 @@ mod tests {
     use flotilla_raft_store::{ApplyApp, Balancer, BalancerKind, Change};
 
     use super::*;
-    use crate::rollout::plan::testing::{TestLog, app, spec};
+    use crate::coordinator::plan::testing::{TestLog, app, spec};
 
     fn key(name: &'static str, labels: &[(&'static str, &'static str)]) -> Key {
         Key::from_parts(name, labels)

@@ -177,7 +177,7 @@ mod tests {
     use flotilla_raft_store::{ApplyApp, NodeId};
 
     use super::*;
-    use crate::rollout::plan::testing::{TestLog, app, member, spec};
+    use crate::coordinator::plan::testing::{TestLog, app, member, spec};
 
     #[test]
     fn a_rollout_is_superseded_by_another_change_of_its_app_and_by_nothing_else() {

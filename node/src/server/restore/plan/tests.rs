@@ -1,7 +1,7 @@
 use flotilla_raft_store::{BalancerKind, Haproxy, Member, Step, Transition, WallClockOffset, codec};
 
 use super::*;
-use crate::rollout::plan::testing::{TestLog, app, member, spec};
+use crate::coordinator::plan::testing::{TestLog, app, member, spec};
 
 const LOCAL_NODE: NodeId = NodeId(1);
 

@@ -64,7 +64,7 @@ mod tests {
     use flotilla_raft_store::{Change, DRAIN_QUIET};
 
     use super::*;
-    use crate::rollout::{
+    use crate::coordinator::{
         observed::ObservedNode,
         plan::testing::{TestLog, member},
     };

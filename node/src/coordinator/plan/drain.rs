@@ -10,7 +10,7 @@ use flotilla_raft_store::{Desired, Drain, DrainPhase, Fleet, NodeId, Timestamp, 
 use flotilla_spec::AppName;
 
 use super::{Plan, waiting::ceil_seconds};
-use crate::rollout::{
+use crate::coordinator::{
     observed::{BalancerDrainStatus, ObservedState, Readiness},
     placement,
 };

@@ -9,7 +9,7 @@ use std::{
 use flotilla_proxy::{Extensions, Strategies};
 use flotilla_spec::{AppSpec, Policy, Target};
 
-use crate::containers::DockerSource;
+use crate::agent::docker::DockerSource;
 
 /// Name of the built-in discovery source.
 const DOCKER: &str = "docker";

@@ -6,7 +6,7 @@ use flotilla_raft_store::{Desired, GenerationId, NodeId, Timestamp, Transition};
 use flotilla_spec::Replicas;
 
 use super::{AppView, DesiredState, Plan, WaitReason, join::Join};
-use crate::rollout::{
+use crate::coordinator::{
     observed::Readiness,
     placement::{self, LivenessSets},
 };

@@ -13,7 +13,7 @@ use flotilla_raft_store::{
 use flotilla_spec::{AppSpec, Replicas};
 
 use super::{AppView, Plan, WaitReason};
-use crate::rollout::placement::{self, LivenessSets};
+use crate::coordinator::placement::{self, LivenessSets};
 
 /// The next step for a node that should have a generation and does not: a transition, or the reason to wait.
 pub(super) struct Join {

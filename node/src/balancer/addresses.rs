@@ -96,7 +96,7 @@ mod tests {
     use flotilla_raft_store::Haproxy;
 
     use super::*;
-    use crate::rollout::plan::testing::member;
+    use crate::coordinator::plan::testing::member;
 
     #[test]
     fn a_balancer_host_is_its_admin_address_or_the_node_it_runs_on() {

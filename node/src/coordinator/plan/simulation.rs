@@ -22,7 +22,7 @@ use super::{
     testing::{TestLog, app, member, spec},
 };
 use crate::{
-    rollout::{
+    coordinator::{
         dirty_set::DirtySet,
         observed::{ObservedNode, ObservedState, Readiness},
         pace, placement,

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     certificates,
-    rollout::{
+    coordinator::{
         observed::{GenerationReport, ObservedNode, Readiness},
         pace,
     },

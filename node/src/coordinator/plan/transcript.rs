@@ -45,7 +45,7 @@ use super::{
     plan,
     testing::{TestLog, app, expected_report, member, report, spec},
 };
-use crate::rollout::{
+use crate::coordinator::{
     observed::{Baseline, GenerationReport, Generations, NodeLoad, ObservedNode, ObservedState, Readiness},
     placement,
     window::BakeWindows,

@@ -5,7 +5,7 @@ use flotilla_spec::AppName;
 use proptest::{collection::vec, prelude::*};
 
 use super::*;
-use crate::rollout::plan::testing::member;
+use crate::coordinator::plan::testing::member;
 
 /// Builds a fleet from lines of the form `id zone`, each optionally followed by `region=`, `label=`, `cordoned`,
 /// `draining`, `left` or `load=`.
