@@ -11,9 +11,9 @@ use flotilla_spec::{Acme, AppSpec};
 use tonic::{Code, Status};
 
 use crate::{
+    api::grpc::error::status,
     host::clock,
     security::{self, teams::Visibility},
-    server::error::status,
 };
 
 mod acme;

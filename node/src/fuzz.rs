@@ -6,7 +6,7 @@ use flotilla_raft_store::codec::raft::decode_snapshot_meta;
 use prost::Message;
 
 pub use crate::coordinator::plan::simulation::rollout_plan;
-use crate::{convert, security};
+use crate::{api::convert, security};
 
 /// Decodes the same bytes as each RPC message that needs validation. Each must be accepted or rejected without a panic.
 pub fn cluster_messages(data: &[u8]) {

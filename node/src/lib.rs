@@ -26,10 +26,6 @@ mod certificates;
 mod agent;
 
 // The gRPC and HTTP APIs.
-mod admin;
-mod convert;
-mod http;
-mod server;
 
 // Observability.
 
@@ -62,6 +58,7 @@ pub use node::{
 pub use standalone::{Applied, ApplyError, Standalone};
 pub use telemetry::logging::log_filter;
 
+mod api;
 mod cluster;
 mod compat;
 mod coordinator;

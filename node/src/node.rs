@@ -34,6 +34,7 @@ use crate::{
         last_known_good::{self, ServingState},
         wasm_modules,
     },
+    api::grpc::error::ApiError,
     balancer::{
         self, addresses,
         app_health::{AppHealthMap, evaluate_app_health},
@@ -49,7 +50,6 @@ use crate::{
         replica::{self, FIRST_NODE, Replica},
     },
     security::{self, BootstrapAdmin, BootstrapResult},
-    server::error::ApiError,
     telemetry::{
         logging,
         metrics::{self, Exporter},

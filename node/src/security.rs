@@ -75,11 +75,11 @@ pub(crate) use tokens::expiry;
 pub(crate) use users::{enrol, issue_token, list_tokens, list_users, put_user};
 
 use crate::{
+    api::grpc::error::{ApiError, status},
     config::Config,
     host::clock,
     node::NodeContext,
     raft::replica::Replica,
-    server::error::{ApiError, status},
 };
 
 /// Time between two checks of whether this node's certificate has to be renewed.

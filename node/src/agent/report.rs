@@ -16,11 +16,11 @@ use crate::{
         extensions,
         load::{LoadMeter, per_minute},
     },
+    api::convert,
     cluster::{
         member_update,
         reports::{GenerationReports, Report},
     },
-    convert,
     coordinator::observed::{Baseline, Generations},
     raft::{
         peer::channel::{PeerChannel, transfer_time},

@@ -12,7 +12,7 @@ use flotilla_spec::ProxyMode;
 use serde_json::{Value, json};
 
 use super::desired::{Endpoint, EndpointState, Service};
-use crate::convert::protocol_to_text;
+use crate::api::convert::protocol_to_text;
 
 mod prometheus;
 

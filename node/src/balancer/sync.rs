@@ -15,7 +15,7 @@ use super::{
     nginx::{self, NginxConfig},
     status::SyncOutcome,
 };
-use crate::{convert, raft::replica::Replica};
+use crate::{api::convert, raft::replica::Replica};
 
 /// Why a sync did not start or did not finish.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -22,10 +22,10 @@ use tokio::{sync::oneshot, time::Instant};
 use tonic::{Code, Status};
 
 use crate::{
+    api::grpc::error::ApiError,
     node::{MembershipRequest, NodeContext},
     raft::peer,
     security::{BootstrapAdmin, BootstrapResult},
-    server::error::ApiError,
 };
 
 /// How long a node may take to reply before it counts as unreachable.

@@ -9,7 +9,8 @@ use flotilla_spec::AppName;
 use tokio::time::Instant;
 
 use crate::{
-    certificates, convert,
+    api::convert,
+    certificates,
     host::clock,
     node::NodeContext,
     raft::replica::Replica,

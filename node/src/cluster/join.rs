@@ -14,13 +14,12 @@ use tonic::{Code, Status};
 use tracing::{info, warn};
 
 use crate::{
+    api::{convert, grpc::error::ApiError},
     cluster::rejoin::Rejoin,
     config::Config,
-    convert,
     node::{MembershipRequest, NodeContext},
     raft::peer,
     security,
-    server::error::ApiError,
 };
 
 const ADMIT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use tracing::{debug, info};
 
 use crate::{
-    convert,
+    api::convert,
     raft::{peer, replica::Replica},
 };
 

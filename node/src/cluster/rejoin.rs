@@ -16,8 +16,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::{
+    api::convert,
     cluster::join,
-    convert,
     host::data_dir,
     node::{MembershipRequest, NodeContext},
     raft::peer,

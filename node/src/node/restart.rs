@@ -12,6 +12,7 @@ use tracing::{error, info, warn};
 use super::{INIT_TIMEOUT, Node};
 use crate::{
     agent::last_known_good::ServingState,
+    api::grpc::error::ApiError,
     cluster::{
         member_update,
         rejoin::{self, Rejoin},
@@ -23,7 +24,6 @@ use crate::{
         replica::Replica,
     },
     security,
-    server::error::ApiError,
 };
 
 /// Delay between two attempts to open the store.

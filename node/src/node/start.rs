@@ -21,12 +21,12 @@ use super::{
     upgrade::{self, UpgradeState, new_process::OldProcess},
 };
 use crate::{
-    admin,
+    api::{admin, grpc},
     cluster::{join, rejoin::Rejoin},
     config::Config,
     host::{data_dir, sockets},
     raft::peer,
-    security, server,
+    security,
     telemetry::{metrics::Exporter, otlp, traffic_history},
 };
 
@@ -182,7 +182,7 @@ impl Node {
         }
 
         // Before the store is checked: other members that start now query this one for their own progress.
-        self.tasks.spawn(is_open.hold_during(server::serve(listener, shared.clone(), stop.clone())));
+        self.tasks.spawn(is_open.hold_during(grpc::serve(listener, shared.clone(), stop.clone())));
         if let Some(rejoin) = rejoin {
             self.continue_rejoin(rejoin).await?;
         } else if let Some(identity) = identity {

@@ -22,10 +22,10 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 use crate::{
+    api::grpc::error::ApiError,
     cluster::member_update,
     node::MembershipRequest,
     raft::{elections, replica::Replica},
-    server::error::ApiError,
 };
 
 mod alarms;

@@ -36,7 +36,7 @@ use tokio::time::Instant;
 use tonic::Code;
 use tracing::{debug, info, warn};
 
-use crate::{convert, raft::replica::Replica};
+use crate::{api::convert, raft::replica::Replica};
 
 /// How many times per heartbeat interval a voter checks its election timeout.
 const TICKS_PER_HEARTBEAT: u32 = 5;

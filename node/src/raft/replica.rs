@@ -18,6 +18,7 @@ use tokio::{sync::watch, time::Instant};
 use tracing::{info, warn};
 
 use crate::{
+    api::grpc::error::ApiError,
     balancer::{
         app_health::AppHealthMap, checks::AgentCheckClients, desired::Services, envoy::XdsSubscribers,
         status::BalancerStatuses, sync::LocalSyncer,
@@ -40,7 +41,6 @@ use crate::{
         peer::{Peers, network::Network},
     },
     security,
-    server::error::ApiError,
     telemetry::metrics,
 };
 

@@ -29,9 +29,9 @@ use super::{
     tokens,
 };
 use crate::{
+    api::grpc::error::{ApiError, status},
     host::clock,
     node::NodeContext,
-    server::error::{ApiError, status},
     telemetry::metrics,
 };
 

@@ -28,10 +28,10 @@ use super::{
     users::require_mtls,
 };
 use crate::{
+    api::grpc::error::{ApiError, status},
     config::Config,
     host::clock,
     raft::{peer, replica::Replica},
-    server::error::{ApiError, status},
 };
 
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);

@@ -19,10 +19,10 @@ use super::{
     users::verify_token,
 };
 use crate::{
+    api::grpc::error::{ApiError, rejected, status},
     cluster::rejoin,
     host::clock,
     raft::replica::Replica,
-    server::error::{ApiError, rejected, status},
 };
 
 /// How long a node that has removed itself may rejoin under a new id.

@@ -13,8 +13,8 @@ use tonic::{Code, Status};
 
 use super::{DataKey, ca, data_key, identity};
 use crate::{
+    api::grpc::error::{ApiError, status},
     host::clock,
-    server::error::{ApiError, status},
 };
 
 /// The recipient that backups are encrypted to; `None` if no recovery key is set. Fails in an insecure cluster.

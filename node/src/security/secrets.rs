@@ -19,9 +19,9 @@ use crate::{
         translate::{NodeSettings, translate},
         wasm_modules::FilterModules,
     },
+    api::grpc::error::{ApiError, status},
     certificates,
     raft::replica::Replica,
-    server::error::{ApiError, status},
 };
 
 /// Prefix with which specs refer to a secret.

@@ -19,9 +19,9 @@ use super::{
     tokens::{self, IssuerNote},
 };
 use crate::{
+    api::grpc::error::{ApiError, status},
     host::clock,
     raft::replica::Replica,
-    server::error::{ApiError, status},
 };
 
 /// Maximum lifetime of a token. A request for a longer one is rejected.

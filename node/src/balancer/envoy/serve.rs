@@ -28,13 +28,13 @@ use super::{
     session::{Incremental, Session, StateOfTheWorld},
 };
 use crate::{
+    api::grpc::incoming,
     balancer::{
         desired::{Service, Services},
         fence,
         status::Client,
     },
     raft::{peer, replica::Replica},
-    server::incoming,
 };
 
 /// HTTP/2 keepalive interval, which detects clients that disappear without a FIN.

@@ -12,7 +12,7 @@ use super::decide::{
     RelatedNode,
 };
 use crate::{
-    convert,
+    api::convert,
     raft::{peer, replica::Replica},
 };
 

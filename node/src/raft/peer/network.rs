@@ -35,7 +35,7 @@ use super::{
     channel::{PeerChannel, transfer_time},
     peer_client,
 };
-use crate::{convert, raft::consistency::log_check::SentAppend, telemetry::metrics};
+use crate::{api::convert, raft::consistency::log_check::SentAppend, telemetry::metrics};
 
 const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
 

@@ -14,7 +14,8 @@ use super::{
 };
 use crate::{
     agent::extensions,
-    certificates, convert,
+    api::convert,
+    certificates,
     coordinator::placement::{self, LivenessSets, PortLoads},
     raft::replica::Replica,
     security::{self, teams::Scope},

@@ -22,7 +22,7 @@ use tonic::{Code, Request, Status};
 
 use super::{fleet, forward, watches::EventWatch};
 use crate::{
-    convert,
+    api::convert,
     node::NodeContext,
     raft::{peer::channel::PeerChannel, replica::Replica},
     security::teams::Visibility,

@@ -16,8 +16,8 @@ use tracing::{debug, info};
 
 use super::{error::ApiError, spawn_blocking};
 use crate::{
+    api::convert,
     balancer::sync::{self, SyncError},
-    convert,
     node::NodeContext,
     raft::{peer::channel::PeerChannel, replica::Replica},
     security,

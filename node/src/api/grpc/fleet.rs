@@ -20,8 +20,8 @@ use super::{
     watches::{self, EventWatch, ExportWatch},
 };
 use crate::{
+    api::convert,
     balancer::validate,
-    convert,
     coordinator::pace,
     node::NodeContext,
     security::{

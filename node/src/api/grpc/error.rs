@@ -37,7 +37,7 @@ pub(crate) enum ApiError {
     #[error("{0}")]
     InvalidBalancer(String),
     #[error("{0}")]
-    Malformed(#[from] crate::convert::MalformedMessage),
+    Malformed(#[from] crate::api::convert::MalformedMessage),
     #[error(transparent)]
     TooNew(#[from] TooNew),
     #[error("this message is for another node: {0}")]

@@ -18,7 +18,7 @@ use serde::Deserialize;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use crate::{balancer::app_health::AppHealth, http, node::NodeContext, telemetry::metrics::Exporter};
+use crate::{api::http, balancer::app_health::AppHealth, node::NodeContext, telemetry::metrics::Exporter};
 
 mod listener;
 

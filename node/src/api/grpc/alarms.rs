@@ -9,7 +9,7 @@ use super::{
     spawn_blocking,
 };
 use crate::{
-    convert,
+    api::convert,
     node::{MembershipRequest, NodeContext},
     raft::{consistency::poll, replica::Replica},
 };

@@ -14,11 +14,11 @@ use super::{
     fleet::{app_name, find_app, find_visible_app},
 };
 use crate::{
+    api::convert,
     balancer::{
         desired::{Endpoint, EndpointState, Services},
         export::{self, Export},
     },
-    convert,
     raft::replica::Replica,
     security::teams::Visibility,
 };

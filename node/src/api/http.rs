@@ -44,10 +44,12 @@ use self::{
     sse::Subscription,
 };
 use crate::{
-    admin::AdminListener,
+    api::{
+        admin::AdminListener,
+        grpc::{self, APPLY_BYTES_MAX, error::percent_decode},
+    },
     node::NodeContext,
     security::{AuthenticatedCaller, AuthzLayer, HttpAuthRequest, Origin},
-    server::{self, APPLY_BYTES_MAX, error::percent_decode},
 };
 
 /// Maximum number of concurrent event streams. Each has a connection to the leader, and every change is sent to all of
@@ -83,7 +85,7 @@ impl Connected<IncomingStream<'_, AdminListener>> for ConnectionAddrs {
 
 pub(crate) fn router(shared: &NodeContext, stop: CancellationToken) -> Router {
     let authz = AuthzLayer { shared: shared.clone() };
-    let services = authz.layer(server::api_routes(shared));
+    let services = authz.layer(grpc::api_routes(shared));
     let api = HttpApi { authz, services, streams: Arc::new(Semaphore::new(STREAMS_MAX)), stop };
     Router::new()
         .route("/v1/openapi.json", get(async || Json(&*OPENAPI_DOCUMENT)))

@@ -34,7 +34,7 @@ pub(crate) use team::*;
 #[error("malformed message: {0}")]
 pub(crate) struct MalformedMessage(pub(crate) String);
 
-pub(super) fn required<T>(field: Option<T>, name: &'static str) -> Result<T, MalformedMessage> {
+pub(crate) fn required<T>(field: Option<T>, name: &'static str) -> Result<T, MalformedMessage> {
     field.ok_or_else(|| MalformedMessage(format!("{name} is missing")))
 }
 

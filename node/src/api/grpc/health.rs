@@ -11,7 +11,7 @@ use tonic_health::pb::{
 };
 
 use crate::{
-    admin::{ReadyQuery, readiness},
+    api::admin::{ReadyQuery, readiness},
     node::NodeContext,
 };
 

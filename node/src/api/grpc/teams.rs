@@ -16,7 +16,7 @@ use super::{
     spawn_blocking,
 };
 use crate::{
-    convert,
+    api::convert,
     node::NodeContext,
     security::teams::{self, Denial},
 };

@@ -11,8 +11,8 @@ use tonic::{
 };
 
 use crate::{
+    api::grpc::APPLY_BYTES_MAX,
     security::{AuthenticatedCaller, AuthzService},
-    server::APPLY_BYTES_MAX,
 };
 
 pub(super) type Services = AuthzService<Routes>;

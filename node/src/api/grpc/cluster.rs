@@ -23,8 +23,8 @@ use super::{
     recover, restore, spawn_blocking,
 };
 use crate::{
+    api::convert,
     cluster::bootstrap::{self, BootstrapTicket, InitOutcome},
-    convert,
     node::{MembershipRequest, NodeContext},
     raft::peer::{MESSAGE_BYTES_MAX, channel::PeerChannel},
     security::{self, BootstrapAdmin, BootstrapResult, Principal},

@@ -20,7 +20,7 @@ use super::{
     modules,
 };
 use crate::{
-    convert,
+    api::convert,
     host::clock,
     raft::replica::Replica,
     security::recovery::{self, Keyring},
