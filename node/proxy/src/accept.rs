@@ -2,12 +2,10 @@
 //! header or the ClientHello, and TLS termination.
 
 pub(crate) mod access;
-pub(crate) mod address;
 pub(crate) mod admission;
 pub(crate) mod client_hello;
 pub(crate) mod info;
 pub(crate) mod listener;
 pub(crate) mod listener_filters;
-pub(crate) mod proxy_protocol;
 pub(crate) mod quic;
 pub(crate) mod rate_limit;

@@ -18,7 +18,7 @@ mod retry;
 mod route;
 mod trace;
 
-pub use crate::accept::proxy_protocol::ProxyVersion;
+pub use crate::net::proxy_protocol::ProxyVersion;
 pub use access::{AccessConfig, BasicConfig, ForwardAuthConfig, GrpcAuthConfig, JwtAlgorithm, JwtConfig};
 pub use compression::{CompressionConfig, ContentCoding};
 pub use error_page::ErrorPageConfig;

@@ -31,8 +31,8 @@ use crate::{
     hot_restart::{ClientPolicies, HandedOffPorts, SocketSource},
     http::auth::{Auth, AuthContext},
     metrics,
+    net::{port_key::PortKey, socket::PortSockets},
     port::{HostClaim, HostClaims, ListenerState, PortBinding, SharedSettings},
-    socket::PortSockets,
     tls::{Tls, upstream::UpstreamTransport},
     upstream::{Weights, concurrency_limit::ConcurrencyLimits},
 };
@@ -52,20 +52,6 @@ use port_owners::{ClaimRank, OwnerStage, Port, PortStage, ServingClaims};
 pub use probe_listener::ProbeListenerError;
 pub(crate) use probe_listener::{PROBE_WORKER, ProbeSocket};
 pub use status::{GenerationStatus, Phase, PortState, PortStatus, PrepareError, UnknownGeneration};
-
-/// Identifies a port on this machine. Keys that differ only by address sort next to each other.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct PortKey {
-    pub(crate) port: u16,
-    pub(crate) transport: TransportProtocol,
-    pub(crate) address: IpAddr,
-}
-
-impl PortKey {
-    pub(crate) fn from_config(config: &PortConfig) -> PortKey {
-        PortKey { address: config.address, port: config.port, transport: config.protocol.transport() }
-    }
-}
 
 /// A side effect of a state change, which the caller must execute.
 pub(crate) enum Effect {

@@ -25,8 +25,8 @@ use socket2::Socket;
 use crate::{
     ClientPolicy, Proxy,
     accept::quic::{self, DatagramRouter},
-    control::{ControlState, PortKey, PrepareError},
-    socket::PortSockets,
+    control::{ControlState, PrepareError},
+    net::{port_key::PortKey, socket::PortSockets},
 };
 
 /// The sockets of one TCP or UDP port, handed over in a hot restart. There is one for each worker of the old process.

@@ -33,7 +33,6 @@ pub mod log;
 pub mod metrics;
 mod port;
 mod secret;
-mod socket;
 mod worker;
 
 // Modules that control the others.
@@ -46,12 +45,12 @@ pub mod bench_support;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 
-pub use accept::address::Address;
 pub use config::{AppConfig, ProxyConfig};
 pub use control::{
     Compiled, Drift, DriftKind, GenerationStatus, Phase, PortState, PortStatus, PrepareError,
     ProbeListenerError, UnknownGeneration,
 };
+pub use net::address::Address;
 
 pub use acme_challenge::AcmeChallenges;
 pub use generation::{
@@ -62,9 +61,9 @@ pub use generation::{
 pub use group::{GroupConfig, Networks};
 pub use hot_restart::{ClientPolicies, InheritedPort};
 pub use http::auth::{Sign, Signers, UnsignedRequest};
-pub use proxy::{AppLoad, Changes, Extensions, ProbeListener, Proxy};
 #[doc(hidden)]
-pub use socket::mark::Mark;
+pub use net::socket::mark::Mark;
+pub use proxy::{AppLoad, Changes, Extensions, ProbeListener, Proxy};
 pub use tls::client_auth::ClientPolicy;
 pub use upstream::{
     EndpointStatus, Resolution, TargetStatus, Weights,
@@ -74,4 +73,5 @@ pub use upstream::{
 };
 
 mod compat;
+mod net;
 pub use compat::root::*;

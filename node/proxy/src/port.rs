@@ -23,13 +23,13 @@ use crate::{
         admission::ConnectionLimit, info::ConnectionInfo, listener_filters::TlsSession, quic::DatagramRouter,
     },
     config::TransportProtocol,
-    control::PortKey,
     generation::{
         heavy_hitters::HeavyHitters,
         split::{self, SplitKey},
         state::{ActiveConfig, TrafficSplit, WorkerConfig},
     },
     http::{filter, head::Head, headers::ClientInfo, ip_host},
+    net::port_key::PortKey,
     tls::client::TlsClient,
     worker::{Worker, sweep::SweepList},
 };

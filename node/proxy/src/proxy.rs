@@ -26,16 +26,19 @@ use crate::{
     certificate::store,
     config::{AppConfig, NamesPolicy, Protocol, ProxyConfig, TransportProtocol},
     control::{
-        self, Compiled, Compiler, ControlState, Drift, Effect, GenerationStatus, PROBE_WORKER, PortKey,
-        PrepareError, ProbeListenerError, ProbeSocket, RunningPool, TrafficShares, UnknownGeneration,
+        self, Compiled, Compiler, ControlState, Drift, Effect, GenerationStatus, PROBE_WORKER, PrepareError,
+        ProbeListenerError, ProbeSocket, RunningPool, TrafficShares, UnknownGeneration,
     },
     generation::{filters::Filters, stats::GenerationStats},
     group::GroupConfig,
     http::auth::Signers,
     log::{self, AccessLog, Traces, Watch},
     metrics,
+    net::{
+        port_key::PortKey,
+        socket::{default_close_horizon, owner},
+    },
     secret::Secret,
-    socket::{default_close_horizon, owner},
     upstream::{Resolver, Weights, balance::Strategies, discovery::Sources},
     worker::{
         self, HandshakeLimits, RequestCounts, WorkerCommand, WorkerShared,
@@ -173,7 +176,7 @@ impl Proxy {
     pub fn start_with(config: ProxyConfig, extensions: Extensions) -> io::Result<Proxy> {
         let Extensions { strategies, layers, signers, sources } = extensions;
         #[cfg(target_os = "linux")]
-        if let Err(error) = crate::socket::fd_table::reserve() {
+        if let Err(error) = crate::net::socket::fd_table::reserve() {
             tracing::debug!(%error, "failed to grow the file descriptor table");
         }
         let workers = config.workers.max(1);

@@ -28,12 +28,13 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
+pub(crate) mod linger;
+pub(crate) mod pipe;
+pub(crate) mod relay;
+pub(crate) mod socket;
+
 use crate::{
-    accept::{
-        address::Address,
-        listener_filters::DownstreamInfo,
-        proxy_protocol::{self, ProxyVersion},
-    },
+    accept::listener_filters::DownstreamInfo,
     generation::{
         session::{AdmittedConnection, CloseReason, reset_on_close},
         state::{GenerationGuard, PickError, WorkerConfig},
@@ -41,6 +42,12 @@ use crate::{
     http::route::RouteRequest,
     log::{AttemptLog, RecordBuilder},
     metrics::{AppMetrics, LocalCounter},
+    net::{
+        address::Address,
+        proxy_protocol::{self, ProxyVersion},
+        raw_io::{self, clear_readiness},
+        stream::Stream,
+    },
     upstream::{
         conn_pool::InFlight,
         connect::{Attempts, ConnectError, Outcome, PickedEndpoint, QueueError},
@@ -52,18 +59,8 @@ use crate::{
         clock::{Expiry, NEVER, Timer},
     },
 };
-
-pub(crate) mod linger;
-pub(crate) mod pipe;
-mod raw_io;
-pub(crate) mod relay;
-pub(crate) mod socket;
-pub(crate) mod stream;
-
 use linger::SendQueues;
 use pipe::Pipe;
-use raw_io::clear_readiness;
-use stream::Stream;
 
 /// A splice of fewer bytes than this ends bulk mode. It is half of the full buffer that starts bulk mode, so that a
 /// stream in between does not switch at every read.

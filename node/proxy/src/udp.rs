@@ -39,8 +39,8 @@ use crate::{
         session::{AdmittedConnection, CloseReason},
         state::{PickError, WorkerConfig},
     },
+    net::socket::{PortSockets, self_connect::reject_self_connect},
     port::{LocalBinding, LocalPort},
-    socket::{PortSockets, self_connect::reject_self_connect},
     upstream::{
         connect::{Attempts, Outcome},
         hash_key,
@@ -334,7 +334,7 @@ impl Relay {
     }
 
     /// Opens the socket of a session, and returns the session id.
-    fn open(&mut self, flow: FlowKey, target: &crate::accept::address::Address) -> io::Result<usize> {
+    fn open(&mut self, flow: FlowKey, target: &crate::net::address::Address) -> io::Result<usize> {
         let address = target.inet().ok_or(io::ErrorKind::Unsupported)?;
         let socket =
             Socket::new(Domain::for_address(address), Type::DGRAM.nonblocking(), Some(Protocol::UDP))?;

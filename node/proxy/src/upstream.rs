@@ -19,9 +19,7 @@ use tokio::sync::Notify;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::{balance::Layout, endpoint_stats::EndpointStats, pool_task::PoolTask, select::Selection};
-use crate::{
-    accept::address::Address, config::PoolConfig, group::Membership, tls::upstream::UpstreamTransport,
-};
+use crate::{config::PoolConfig, group::Membership, net::address::Address, tls::upstream::UpstreamTransport};
 
 pub mod balance;
 mod breaker;

@@ -29,8 +29,8 @@ use crate::{
     config::{Protocol, TransportProtocol},
     http::{self, headers::ClientInfo},
     metrics,
+    net::socket::PortSockets,
     port::{ListenerRef, ListenerState, LocalPort, PortBinding},
-    socket::PortSockets,
     tcp::{self, socket::LazySocket},
     worker::Worker,
 };

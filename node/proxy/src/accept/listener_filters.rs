@@ -10,7 +10,7 @@ use bytes::Bytes;
 use tokio::net::TcpStream;
 
 use crate::{
-    accept::{access::Networks, admission::ConnectionPermit, proxy_protocol},
+    accept::{access::Networks, admission::ConnectionPermit},
     config::{PortConfig, Protocol, ProxyProtocol, TlsVersion},
     generation::{
         session::{AdmittedConnection, CloseReason, reset_on_close},
@@ -18,8 +18,9 @@ use crate::{
         state::WorkerConfig,
     },
     http::{self, headers::ClientInfo},
+    net::{proxy_protocol, stream::Stream},
     port::{ListenerRef, LocalBinding, LocalPort},
-    tcp::{self, Preamble, socket::LazySocket, stream::Stream},
+    tcp::{self, Preamble, socket::LazySocket},
     tls::Tls,
     worker::{Worker, clock::Timer},
 };

@@ -28,7 +28,6 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     accept::listener_filters::{self, AdmissionState, DownstreamInfo, TlsSession},
     config::{Http2Limits, TlsVersion},
-    control::PortKey,
     generation::{
         session::{AdmittedConnection, CloseReason},
         state::WorkerConfig,
@@ -37,6 +36,7 @@ use crate::{
         self, error_code,
         windows::{self, StreamWindow},
     },
+    net::port_key::PortKey,
     port::{ListenerRef, ListenerState, LocalPort, ServerName},
     tls::{
         self, Tls,

@@ -14,11 +14,10 @@ use tokio_util::{
 
 use sha2::{Digest as _, Sha256};
 
-use super::{PortKey, PrepareError, port_keys};
+use super::{PrepareError, port_keys};
 use crate::{
     Layers,
     accept::{
-        address::is_unix_socket,
         admission::ConnectionLimit,
         listener_filters::{AccessRules, ListenerFilters},
         rate_limit::RateLimiter,
@@ -37,6 +36,7 @@ use crate::{
         error_page,
         route::{DEFAULT_POOL, PathForm, Router, is_host_pattern},
     },
+    net::{address::is_unix_socket, port_key::PortKey},
     port::HostClaims,
     tls::upstream::UpstreamTransport,
     upstream::{

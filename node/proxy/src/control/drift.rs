@@ -7,8 +7,8 @@ use std::{collections::BTreeSet, fmt, sync::Arc};
 
 use sha2::{Digest as _, Sha256};
 
-use super::{ControlState, Effect, GenerationEntry, Phase, PortKey, PortStage, port_keys};
-use crate::generation::state::ActiveConfig;
+use super::{ControlState, Effect, GenerationEntry, Phase, PortStage, port_keys};
+use crate::{generation::state::ActiveConfig, net::port_key::PortKey};
 
 /// A difference between the actual and the desired state of a port. It has already been corrected.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -15,8 +15,8 @@ use crate::{
     config::{PortConfig, SocketOptions},
     generation::state::{ActiveConfig, Generation},
     metrics,
+    net::socket::PortSockets,
     port::{HostClaim, HostClaims, HostTable, ListenerState, PortBinding, PortBindings, SharedSettings},
-    socket::PortSockets,
 };
 
 pub(super) struct Port {
@@ -126,7 +126,7 @@ impl PortOwner {
     }
 
     /// Whether the app's port-wide settings differ from those of `other`.
-    fn differs_from(&self, other: &ActiveConfig, key: super::PortKey) -> bool {
+    fn differs_from(&self, other: &ActiveConfig, key: crate::net::port_key::PortKey) -> bool {
         let own = self.binding.active.load();
         let own = own.as_ref().and_then(|own| port_config(&own.generation, key));
         own.zip(port_config(&other.generation, key)).is_some_and(|(own, other)| {
@@ -518,6 +518,9 @@ impl Port {
 }
 
 /// Returns a generation's settings for a port.
-pub(super) fn port_config(generation: &Generation, key: super::PortKey) -> Option<&PortConfig> {
-    generation.config.ports.iter().find(|port| super::PortKey::from_config(port) == key)
+pub(super) fn port_config(
+    generation: &Generation,
+    key: crate::net::port_key::PortKey,
+) -> Option<&PortConfig> {
+    generation.config.ports.iter().find(|port| crate::net::port_key::PortKey::from_config(port) == key)
 }

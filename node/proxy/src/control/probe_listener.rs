@@ -13,12 +13,12 @@ use std::{
 
 use arc_swap::ArcSwapOption;
 
-use super::{ControlState, PortKey};
+use super::ControlState;
 use crate::{
     config::Protocol,
     generation::state::ActiveConfig,
+    net::{port_key::PortKey, socket::PortSockets},
     port::{ListenerState, PortBinding, PortBindings},
-    socket::PortSockets,
 };
 
 /// The worker that serves all probe listeners. One is enough, because they have few connections.

@@ -26,7 +26,8 @@ use super::{
 };
 use crate::{
     metrics::LocalCounter,
-    tcp::{pipe::Pipe, socket::LazySocket, stream::Stream},
+    net::stream::Stream,
+    tcp::{pipe::Pipe, socket::LazySocket},
     worker::buffers::{ReadBufferPool, Recycle, take_cleared},
 };
 

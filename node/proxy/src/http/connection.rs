@@ -30,8 +30,9 @@ use crate::{
     },
     log::{Reason, RecordBuilder},
     metrics::{AppMetrics, LimitMetrics},
+    net::stream::Stream,
     port::ListenerRef,
-    tcp::{UpstreamGuard, linger, socket::LazySocket, stream::Stream},
+    tcp::{UpstreamGuard, linger, socket::LazySocket},
     upstream::conn_pool::InFlight,
     worker::{
         Worker,

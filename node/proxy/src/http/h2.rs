@@ -33,8 +33,8 @@ use super::{
 };
 use crate::{
     generation::session::CloseReason,
+    net::stream::Stream,
     port::ListenerRef,
-    tcp::stream::Stream,
     worker::{
         Worker,
         clock::{Expiry, NEVER, Timer},

@@ -15,9 +15,9 @@ use super::{
     upstream::{RequestSource, UpstreamRequest, UpstreamResponse, send_upstream},
 };
 use crate::{
-    accept::address::Address,
     config::HedgeConfig,
     generation::state::WorkerConfig,
+    net::address::Address,
     worker::{Worker, clock::Expiry},
 };
 

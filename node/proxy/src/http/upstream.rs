@@ -30,7 +30,7 @@ use crate::{
     generation::state::{PickError, WorkerConfig},
     log::AttemptLog,
     metrics::AppMetrics,
-    tcp::stream::Stream,
+    net::stream::Stream,
     upstream::{
         conn_pool::{InFlight, PendingConnect},
         connect::{Attempts, ConnectError, Outcome, PickedEndpoint},

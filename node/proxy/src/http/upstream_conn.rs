@@ -14,17 +14,18 @@ use std::{
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use tokio::net::TcpStream;
+
 use super::{
     body::BodyIo,
     h2::client::ClientStreamIo,
     head::{Head, MalformedHead},
     read_buf::ReadBuffer,
 };
-use tokio::net::TcpStream;
-
 use crate::{
     metrics::{AppMetrics, LocalCounter},
-    tcp::{UpstreamGuard, stream::Stream},
+    net::stream::Stream,
+    tcp::UpstreamGuard,
     upstream::connect::disable_user_timeout,
     worker::buffers::ReadBufferPool,
 };

@@ -5,7 +5,7 @@ use std::{
     time::Instant,
 };
 
-use crate::{accept::address::Address, upstream::connect::Outcome};
+use crate::{net::address::Address, upstream::connect::Outcome};
 
 /// The upstream attempts of one request or session.
 #[derive(Default)]

@@ -9,9 +9,9 @@ use std::{
 
 use super::{Kind, Record, record::micros};
 use crate::{
-    accept::address::Address,
     byte_set::ByteSet,
     config::{LogConfig, LogField, LogFormat},
+    net::address::Address,
 };
 
 /// The bytes that need no escape in any format.

@@ -9,9 +9,9 @@ use std::{
 
 use super::trace::Span;
 use crate::{
-    accept::address::Address,
     config::{LogConfig, LogField, LogFormat, LogTo, TlsVersion},
     generation::{session::CloseReason, state::Generation},
+    net::address::Address,
 };
 
 macro_rules! reasons {

@@ -16,7 +16,7 @@ use super::{
     record::{Batch, Record},
 };
 use crate::{
-    accept::address::Address, generation::state::WorkerConfig, http::head::Head, upstream::connect::Outcome,
+    generation::state::WorkerConfig, http::head::Head, net::address::Address, upstream::connect::Outcome,
     worker::Worker,
 };
 

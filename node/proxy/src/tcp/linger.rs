@@ -9,7 +9,7 @@ use std::{future::poll_fn, pin::Pin, time::Duration};
 use tokio::{io::AsyncWrite, net::TcpStream};
 
 use crate::{
-    tcp::stream::Stream,
+    net::stream::Stream,
     worker::{Worker, clock::Timer},
 };
 

@@ -18,10 +18,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use crate::{
     generation::session::{CloseReason, reset_on_close},
     metrics::{AppMetrics, LocalCounter},
+    net::stream::Stream,
     tcp::{
         self, CloseTracker, CopyError, CopyResult, DirectionState, Streams,
         linger::{self, SendQueues},
-        stream::Stream,
     },
     worker::{
         Worker,

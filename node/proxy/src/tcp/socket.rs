@@ -17,8 +17,7 @@ use tokio::{
     net::TcpStream,
 };
 
-use super::raw_io;
-use crate::worker::Worker;
+use crate::{net::raw_io, worker::Worker};
 
 /// Maximum number of reads before a connection is registered. Only a registered socket makes a task that always has
 /// data to read yield to other tasks.

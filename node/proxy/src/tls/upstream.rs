@@ -17,9 +17,9 @@ use super::{
     certificates, error, files, no_verification::NoVerification, pem::Pem, provider, resolver::Resolver,
 };
 use crate::{
-    accept::address,
     config::{CertificateSource, PoolConfig, TlsConfig, UpstreamProtocol, UpstreamTls},
     metrics,
+    net::address,
     worker::file_watch::{ChangeDetector, FileStamp},
 };
 

@@ -4,13 +4,13 @@ use std::{mem, net::SocketAddr, rc::Rc, time::Duration};
 
 use super::batch::LocalAddr;
 use crate::{
-    accept::address::Address,
     generation::{
         session::{AdmittedConnection, CloseReason},
         state::{GenerationGuard, WorkerConfig},
     },
     log::{Reason, RecordBuilder},
     metrics::{AppMetrics, UdpMetrics},
+    net::address::Address,
     tcp::UpstreamGuard,
     upstream::connect::{Outcome, SessionEndpoint},
     worker::Worker,

@@ -15,7 +15,7 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
-use crate::{accept::address::Address, config::Limits};
+use crate::{config::Limits, net::address::Address};
 
 /// The concurrency limit state of one app: its in-flight and pending requests and sessions, across all generations.
 #[derive(Default)]

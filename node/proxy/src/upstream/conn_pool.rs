@@ -13,11 +13,10 @@ use std::{
 };
 
 use crate::{
-    accept::address::Address,
     config::{CheckKind, PoolConfig, TcpKeepalive, UpstreamProtocol},
     http::{h2::client::ClientConn, upstream_conn::UpstreamConn},
     metrics::{AppMetrics, TargetDetailMetrics, TargetMetrics},
-    tcp::stream::Stream,
+    net::{address::Address, stream::Stream},
     tls::upstream::UpstreamTransport,
     upstream::{concurrency_limit::Permit, ewma::Latency},
     worker::{Worker, clock::millis},

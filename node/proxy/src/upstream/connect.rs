@@ -39,13 +39,11 @@ use tokio_rustls::TlsConnector;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    accept::address::Address,
     config::UpstreamProtocol,
     generation::state::{EndpointView, LocalPool, PickError, WorkerConfig},
     log::AttemptLog,
     metrics::AppMetrics,
-    socket::self_connect::reject_self_connect,
-    tcp::stream::Stream,
+    net::{address::Address, socket::self_connect::reject_self_connect, stream::Stream},
     upstream::{
         Endpoint,
         concurrency_limit::{self, Permit},

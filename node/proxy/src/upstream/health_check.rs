@@ -23,12 +23,12 @@ use tokio::{
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use crate::{
-    accept::{
+    config::CheckKind,
+    net::{
         address::Address,
         proxy_protocol::{self, ProxyVersion, Tlvs},
+        socket::self_connect::reject_self_connect,
     },
-    config::CheckKind,
-    socket::self_connect::reject_self_connect,
     tls::{error, upstream::UpstreamTransport},
     upstream::{connect::dial_unix, grpc_health::grpc_health},
 };

@@ -32,9 +32,9 @@ use super::{
     select::{self, Candidate, Selection},
 };
 use crate::{
-    accept::address::{self, Address},
     config::{CheckConfig, CheckKind, PoolConfig, ProxyVersion, ResolveMode, TargetConfig, UpstreamProtocol},
     metrics,
+    net::address::{self, Address},
     tls::upstream::UpstreamTransport,
 };
 

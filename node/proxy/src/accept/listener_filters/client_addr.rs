@@ -8,12 +8,10 @@ use tokio::{io::Interest, net::TcpStream};
 
 use super::{DownstreamInfo, RejectReason};
 use crate::{
-    accept::{
-        admission::ConnectionPermit,
-        proxy_protocol::{self, Header, ParseError, ParseOutcome},
-    },
+    accept::admission::ConnectionPermit,
     config::ProxyProtocol,
     generation::state::WorkerConfig,
+    net::proxy_protocol::{self, Header, ParseError, ParseOutcome},
     worker::{
         Worker,
         clock::{Expiry, Timer},

@@ -23,8 +23,8 @@ use crate::{
         state::WorkerConfig,
     },
     metrics::TlsMetrics,
+    net::stream::Stream,
     port::{LocalBinding, LocalPort, ServerName},
-    tcp::stream::Stream,
     tls::{
         client::TlsClient,
         failure::{FailureReason, HandshakeFailure},

@@ -23,7 +23,7 @@ use super::{
     window::GROWN_BYTES_MAX,
 };
 use crate::{
-    tcp::stream::Stream,
+    net::stream::Stream,
     worker::{Worker, clock::Timer},
 };
 

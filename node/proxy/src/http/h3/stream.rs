@@ -31,7 +31,8 @@ use super::{
     windows::WindowShare,
 };
 use crate::{
-    tcp::{linger::STALL_TIMEOUT, stream::Stream},
+    net::stream::Stream,
+    tcp::linger::STALL_TIMEOUT,
     worker::{
         Worker,
         clock::{Expiry, Timer},

@@ -29,7 +29,8 @@ use crate::{
         read_buf::ReadBuffer,
     },
     metrics::AppMetrics,
-    tcp::{UpstreamGuard, stream::Stream},
+    net::stream::Stream,
+    tcp::UpstreamGuard,
     upstream::conn_pool::PendingConnect,
     worker::{Worker, buffers::ReadBufferPool},
 };

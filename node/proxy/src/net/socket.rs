@@ -26,7 +26,7 @@ use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use crate::{
     accept::quic::OldProcess,
     config::{SocketOptions, TcpKeepalive, TransportProtocol},
-    control::PortKey,
+    net::port_key::PortKey,
 };
 
 mod defer_accept;

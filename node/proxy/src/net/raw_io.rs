@@ -14,7 +14,7 @@ use tokio::{
 };
 
 /// Equivalent to `AsyncRead::poll_read` on a `TcpStream`.
-pub(super) fn poll_read(
+pub(crate) fn poll_read(
     from: &TcpStream,
     cx: &mut Context<'_>,
     buffer: &mut ReadBuf<'_>,
@@ -38,7 +38,7 @@ pub(super) fn poll_read(
 }
 
 /// Like `AsyncWrite::poll_write` on a `TcpStream`, but writes before it checks readiness: the send buffer is rarely full.
-pub(super) fn poll_write(to: &TcpStream, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+pub(crate) fn poll_write(to: &TcpStream, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
     loop {
         match send(to, bytes) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -51,7 +51,7 @@ pub(super) fn poll_write(to: &TcpStream, cx: &mut Context<'_>, bytes: &[u8]) -> 
 }
 
 /// Reads once. The caller keeps track of readiness.
-pub(super) fn receive(from: &TcpStream, buffer: &mut [u8]) -> io::Result<usize> {
+pub(crate) fn receive(from: &TcpStream, buffer: &mut [u8]) -> io::Result<usize> {
     #[cfg(target_os = "linux")]
     return Ok(rustix::net::recv(from, buffer, rustix::net::RecvFlags::empty())?.0);
     #[cfg(not(target_os = "linux"))]
@@ -59,7 +59,7 @@ pub(super) fn receive(from: &TcpStream, buffer: &mut [u8]) -> io::Result<usize> 
 }
 
 /// Writes once. The caller keeps track of readiness.
-pub(super) fn send(to: &TcpStream, bytes: &[u8]) -> io::Result<usize> {
+pub(crate) fn send(to: &TcpStream, bytes: &[u8]) -> io::Result<usize> {
     #[cfg(target_os = "linux")]
     return Ok(rustix::net::send(to, bytes, rustix::net::SendFlags::NOSIGNAL)?);
     #[cfg(not(target_os = "linux"))]
@@ -68,6 +68,6 @@ pub(super) fn send(to: &TcpStream, bytes: &[u8]) -> io::Result<usize> {
 
 /// Marks a stream as not ready after a short read or write, because the next attempt would fail until the next event
 /// (epoll(7), edge-triggered: "the read/write I/O space is exhausted").
-pub(super) fn clear_readiness(stream: &TcpStream, interest: Interest) {
+pub(crate) fn clear_readiness(stream: &TcpStream, interest: Interest) {
     let _would_block: io::Result<()> = stream.try_io(interest, || Err(io::ErrorKind::WouldBlock.into()));
 }

@@ -1,0 +1,8 @@
+//! Addresses, listening sockets, byte streams and the PROXY protocol. Nothing here depends on an app.
+
+pub(crate) mod address;
+pub(crate) mod port_key;
+pub(crate) mod proxy_protocol;
+pub(crate) mod raw_io;
+pub(crate) mod socket;
+pub(crate) mod stream;

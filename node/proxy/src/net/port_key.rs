@@ -1,0 +1,19 @@
+//! The identity of a listening port.
+
+use std::net::IpAddr;
+
+use crate::config::{PortConfig, TransportProtocol};
+
+/// Identifies a port on this machine. Keys that differ only by address sort next to each other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct PortKey {
+    pub(crate) port: u16,
+    pub(crate) transport: TransportProtocol,
+    pub(crate) address: IpAddr,
+}
+
+impl PortKey {
+    pub(crate) fn from_config(config: &PortConfig) -> PortKey {
+        PortKey { address: config.address, port: config.port, transport: config.protocol.transport() }
+    }
+}
