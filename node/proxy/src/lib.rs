@@ -74,4 +74,5 @@ pub use upstream::{
 
 mod compat;
 mod net;
+mod runtime;
 pub use compat::root::*;

@@ -16,8 +16,8 @@ use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 use self::families::Family;
 use crate::{
     config::{MetricsDetail, Protocol},
+    runtime::sweep::SweepList,
     upstream::connect::Outcome,
-    worker::sweep::SweepList,
 };
 
 pub mod families;

@@ -30,8 +30,9 @@ use crate::{
     },
     http::{filter, head::Head, headers::ClientInfo, ip_host},
     net::port_key::PortKey,
+    runtime::sweep::SweepList,
     tls::client::TlsClient,
-    worker::{Worker, sweep::SweepList},
+    worker::Worker,
 };
 
 mod host_table;

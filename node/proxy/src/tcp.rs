@@ -29,7 +29,6 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 pub(crate) mod linger;
-pub(crate) mod pipe;
 pub(crate) mod relay;
 pub(crate) mod socket;
 
@@ -48,23 +47,23 @@ use crate::{
         raw_io::{self, clear_readiness},
         stream::Stream,
     },
+    runtime::{
+        buffers::Buffer,
+        clock::{Expiry, NEVER, Timer},
+        pipe::Pipe,
+    },
     upstream::{
         conn_pool::InFlight,
         connect::{Attempts, ConnectError, Outcome, PickedEndpoint, QueueError},
         hash_key,
     },
-    worker::{
-        Worker,
-        buffers::Buffer,
-        clock::{Expiry, NEVER, Timer},
-    },
+    worker::Worker,
 };
 use linger::SendQueues;
-use pipe::Pipe;
 
 /// A splice of fewer bytes than this ends bulk mode. It is half of the full buffer that starts bulk mode, so that a
 /// stream in between does not switch at every read.
-const BULK_BYTES_MIN: usize = crate::worker::buffers::BUFFER_BYTES / 2;
+const BULK_BYTES_MIN: usize = crate::runtime::buffers::BUFFER_BYTES / 2;
 /// Session age at which TCP keepalive is enabled, so that short sessions save its four system calls. It is far below
 /// the idle time after which the first keepalive probe is due.
 const KEEPALIVE_DELAY: Duration = Duration::from_secs(1);

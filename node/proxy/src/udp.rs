@@ -41,15 +41,15 @@ use crate::{
     },
     net::socket::{PortSockets, self_connect::reject_self_connect},
     port::{LocalBinding, LocalPort},
+    runtime::{
+        clock::{Expiry, NEVER, Timer, millis},
+        epoll_set,
+    },
     upstream::{
         connect::{Attempts, Outcome},
         hash_key,
     },
-    worker::{
-        Worker,
-        clock::{Expiry, NEVER, Timer, millis},
-        epoll_set,
-    },
+    worker::Worker,
 };
 
 mod batch;

@@ -43,8 +43,14 @@ use crate::{
     metrics::{AppMetrics, FilterMetrics, LimitMetrics, Registry, TargetMetrics},
     net::socket::PortSockets,
     port::{KnownBindings, ListenerState, LocalPort, PortBinding},
+    runtime::{
+        buffers::{ObjectPool, ReadBufferPool, WriteBufferPool},
+        clock::{Clock, TICK, millis},
+        pipe::PipePool,
+        sweep::SweepList,
+        time_slice,
+    },
     secret::Secret,
-    tcp::pipe::PipePool,
     tls::{client::TlsClient, failure::FailureLog, upstream::UpstreamTransport},
     upstream::{
         Endpoint,
@@ -52,23 +58,12 @@ use crate::{
         conn_pool::{EndpointSettings, LocalEndpoint, LocalEndpoints},
         preconnect::Preconnector,
     },
-    worker::{
-        buffers::{ObjectPool, ReadBufferPool, WriteBufferPool},
-        clock::{Clock, TICK, millis},
-        overload::Overload,
-        sweep::SweepList,
-    },
+    worker::overload::Overload,
 };
 
-pub(crate) mod buffers;
-pub(crate) mod clock;
-pub(crate) mod epoll_set;
 pub(crate) mod file_watch;
 pub(crate) mod overload;
-pub(crate) mod sweep;
-pub(crate) mod time_slice;
 pub(crate) mod watchdog;
-pub(crate) mod window_budget;
 
 /// Capacity of a worker's command queue: several commands for each of the 65,536 possible ports. A full queue means
 /// that the thread has been stalled for a long time, which the watchdog has reported by then.

@@ -20,9 +20,10 @@ use crate::{
     http::{self, headers::ClientInfo},
     net::{proxy_protocol, stream::Stream},
     port::{ListenerRef, LocalBinding, LocalPort},
+    runtime::clock::Timer,
     tcp::{self, Preamble, socket::LazySocket},
     tls::Tls,
-    worker::{Worker, clock::Timer},
+    worker::Worker,
 };
 
 mod admit;

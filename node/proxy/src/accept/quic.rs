@@ -38,12 +38,13 @@ use crate::{
     },
     net::port_key::PortKey,
     port::{ListenerRef, ListenerState, LocalPort, ServerName},
+    runtime::clock::Expiry,
     tls::{
         self, Tls,
         client::TlsClient,
         failure::{FailureReason, HandshakeFailure},
     },
-    worker::{Worker, clock::Expiry},
+    worker::Worker,
 };
 
 mod connection_id;

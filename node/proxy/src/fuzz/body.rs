@@ -14,7 +14,7 @@ use crate::{
         read_buf::ReadBuffer,
     },
     metrics::LocalCounter,
-    worker::buffers::ReadBufferPool,
+    runtime::buffers::ReadBufferPool,
 };
 
 /// A connection that delivers its bytes in fixed-size reads.

@@ -9,7 +9,7 @@ use crate::{
     accept::admission::{ConnectionPermit, Permit, SourcePermit},
     generation::{state::WorkerConfig, stats::LocalStats},
     metrics::{AppMetrics, PortMetrics},
-    worker::clock::Expiry,
+    runtime::clock::Expiry,
 };
 
 /// An accepted connection. It is counted as active, and holds its permits, until it is dropped.

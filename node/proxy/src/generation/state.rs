@@ -154,7 +154,7 @@ impl LocalUserCount {
 pub(crate) struct GenerationGuard(Rc<LocalUserCount>);
 
 impl GenerationGuard {
-    /// Returns the generation id to pass to [`crate::worker::clock::Clock::abort_generation`] to abort the holder of this guard.
+    /// Returns the generation id to pass to [`crate::runtime::clock::Clock::abort_generation`] to abort the holder of this guard.
     pub(crate) fn generation(&self) -> u64 {
         self.0.generation
     }

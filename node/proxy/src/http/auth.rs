@@ -22,7 +22,7 @@ use crate::{
     generation::state::WorkerConfig,
     group::Membership,
     metrics::AuthMetrics,
-    worker::clock::{Expiry, millis},
+    runtime::clock::{Expiry, millis},
 };
 
 mod basic;

@@ -27,8 +27,11 @@ use super::{
 use crate::{
     metrics::LocalCounter,
     net::stream::Stream,
-    tcp::{pipe::Pipe, socket::LazySocket},
-    worker::buffers::{ReadBufferPool, Recycle, take_cleared},
+    runtime::{
+        buffers::{ReadBufferPool, Recycle, take_cleared},
+        pipe::Pipe,
+    },
+    tcp::socket::LazySocket,
 };
 
 /// Longest chunk-size line, including extensions, in bytes. Known extensions take about a hundred.

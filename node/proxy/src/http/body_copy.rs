@@ -19,10 +19,8 @@ use super::{
     upstream_conn::UpstreamIo,
 };
 use crate::{
-    config::Timeouts,
-    generation::session::CloseReason,
-    metrics::AppMetrics,
-    worker::{Worker, clock::Expiry},
+    config::Timeouts, generation::session::CloseReason, metrics::AppMetrics, runtime::clock::Expiry,
+    worker::Worker,
 };
 
 /// Copies both bodies once the response head has been received. The request and response heads are either sent already,

@@ -32,12 +32,10 @@ use crate::{
     metrics::{AppMetrics, LimitMetrics},
     net::stream::Stream,
     port::ListenerRef,
+    runtime::clock::{Expiry, Timer},
     tcp::{UpstreamGuard, linger, socket::LazySocket},
     upstream::conn_pool::InFlight,
-    worker::{
-        Worker,
-        clock::{Expiry, Timer},
-    },
+    worker::Worker,
 };
 
 /// How long a client may take to send a request head, unless the app sets `request_header`. Measured from accept for

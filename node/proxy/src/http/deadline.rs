@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use crate::worker::clock::{Clock, Expiry, NEVER, Timer, millis};
+use crate::runtime::clock::{Clock, Expiry, NEVER, Timer, millis};
 
 /// The event that a connection is waiting for. It determines what happens when the deadline expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

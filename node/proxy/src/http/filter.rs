@@ -22,11 +22,7 @@ use super::{
     rewrite::is_editable,
     upstream::is_grpc,
 };
-use crate::{
-    config::FilterFailure,
-    generation::state::WorkerConfig,
-    worker::{Worker, clock::Expiry},
-};
+use crate::{config::FilterFailure, generation::state::WorkerConfig, runtime::clock::Expiry, worker::Worker};
 
 mod context;
 mod http_call;

@@ -39,8 +39,9 @@ use crate::{
     generation::state::{GenerationGuard, WorkerConfig},
     log::RecordBuilder,
     metrics::AppMetrics,
+    runtime::buffers::Recycle,
     upstream::concurrency_limit::Permit,
-    worker::{Worker, buffers::Recycle},
+    worker::Worker,
 };
 
 mod admit;

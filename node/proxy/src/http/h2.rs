@@ -35,10 +35,8 @@ use crate::{
     generation::session::CloseReason,
     net::stream::Stream,
     port::ListenerRef,
-    worker::{
-        Worker,
-        clock::{Expiry, NEVER, Timer},
-    },
+    runtime::clock::{Expiry, NEVER, Timer},
+    worker::Worker,
 };
 
 pub(crate) mod client;

@@ -27,10 +27,8 @@ use crate::{
     config::Http2Limits,
     generation::session::CloseReason,
     port::ListenerRef,
-    worker::{
-        Worker,
-        clock::{Expiry, Timer},
-    },
+    runtime::clock::{Expiry, Timer},
+    worker::Worker,
 };
 
 mod control;

@@ -11,7 +11,7 @@ use memchr::memchr;
 
 use crate::{
     byte_set::ByteSet,
-    worker::buffers::{Recycle, take_cleared},
+    runtime::buffers::{Recycle, take_cleared},
 };
 
 pub(crate) mod builder;

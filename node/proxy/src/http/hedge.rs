@@ -15,10 +15,8 @@ use super::{
     upstream::{RequestSource, UpstreamRequest, UpstreamResponse, send_upstream},
 };
 use crate::{
-    config::HedgeConfig,
-    generation::state::WorkerConfig,
-    net::address::Address,
-    worker::{Worker, clock::Expiry},
+    config::HedgeConfig, generation::state::WorkerConfig, net::address::Address, runtime::clock::Expiry,
+    worker::Worker,
 };
 
 /// The endpoints already tried by any attempt of a hedged request.

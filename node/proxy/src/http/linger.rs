@@ -15,11 +15,9 @@ use std::{
 
 use super::{connection::Downstream, read_buf::ReadBuffer};
 use crate::{
+    runtime::clock::{Expiry, Timer, millis},
     tcp::linger::STALL_TIMEOUT,
-    worker::{
-        Worker,
-        clock::{Expiry, Timer, millis},
-    },
+    worker::Worker,
 };
 
 /// How often the send queue of a lingering connection is checked. The kernel has no event for an empty one.

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     generation::layers::{LayerBody, LayerBridge, Next},
-    worker::clock::{Clock, Expiry},
+    runtime::clock::{Clock, Expiry},
 };
 
 type LayerFuture = Pin<Box<dyn Future<Output = Result<Response<LayerBody>, BoxError>>>>;

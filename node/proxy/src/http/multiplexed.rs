@@ -16,10 +16,8 @@ use super::{
 use crate::{
     config::HTTP1_REQUESTS_PER_CONNECTION,
     port::ListenerRef,
-    worker::{
-        Worker,
-        clock::{NEVER, Timer},
-    },
+    runtime::clock::{NEVER, Timer},
+    worker::Worker,
 };
 
 /// How long an idle connection stays open after GOAWAY was sent.

@@ -32,11 +32,8 @@ use super::{
     upstream::PrivateConnections,
 };
 use crate::{
-    generation::session::AdmittedConnection,
-    metrics::AppMetrics,
-    port::ListenerRef,
-    tcp::socket::LazySocket,
-    worker::{Worker, epoll_set},
+    generation::session::AdmittedConnection, metrics::AppMetrics, port::ListenerRef, runtime::epoll_set,
+    tcp::socket::LazySocket, worker::Worker,
 };
 
 /// How long a connection is idle before it is parked. Short, so that memory follows the number of active clients, but

@@ -12,11 +12,12 @@ use super::{
 };
 use crate::{
     generation::state::WorkerConfig,
+    runtime::clock::Expiry,
     upstream::{
         concurrency_limit::{self, ConcurrencyLimits, Permit},
         connect::{Attempts, PendingGuard, PickedEndpoint, QueueError},
     },
-    worker::{Worker, clock::Expiry},
+    worker::Worker,
 };
 
 /// Waits for a permit under the app's `max_in_flight` limit. Returns `None` if the app has no limit.

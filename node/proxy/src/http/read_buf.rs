@@ -8,7 +8,7 @@ use std::{
 use bytes::Bytes;
 use tokio::io::AsyncRead;
 
-use crate::worker::buffers::{Buffer, ReadBufferPool};
+use crate::runtime::buffers::{Buffer, ReadBufferPool};
 
 /// Bytes read ahead from one connection.
 #[derive(Default)]

@@ -14,7 +14,7 @@ use tokio::{io::Interest, net::TcpStream};
 use super::body::{BodyDecoder, BodyError, BodyIo, BodySource, MessageWriter, TransferError};
 use crate::{
     metrics::LocalCounter,
-    tcp::pipe::{Pipe, PipePool},
+    runtime::pipe::{Pipe, PipePool},
 };
 
 /// Minimum number of body bytes that are spliced. Copying this much costs about as much as two system calls and a pipe.

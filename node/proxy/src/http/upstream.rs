@@ -31,12 +31,13 @@ use crate::{
     log::AttemptLog,
     metrics::AppMetrics,
     net::stream::Stream,
+    runtime::clock::Expiry,
     upstream::{
         conn_pool::{InFlight, PendingConnect},
         connect::{Attempts, ConnectError, Outcome, PickedEndpoint},
         retry::{self, RetryBudget, RetryReason},
     },
-    worker::{Worker, clock::Expiry},
+    worker::Worker,
 };
 
 mod attempt;

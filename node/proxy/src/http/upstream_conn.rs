@@ -25,9 +25,9 @@ use super::{
 use crate::{
     metrics::{AppMetrics, LocalCounter},
     net::stream::Stream,
+    runtime::buffers::ReadBufferPool,
     tcp::UpstreamGuard,
     upstream::connect::disable_user_timeout,
-    worker::buffers::ReadBufferPool,
 };
 
 /// Maximum size of a response head (status line and headers), in bytes.

@@ -23,10 +23,8 @@ use crate::{
         head::{Head, KnownHeader},
         headers::{self, ClientInfo},
     },
-    worker::{
-        Worker,
-        buffers::{ObjectPool, Recycle, take_cleared},
-    },
+    runtime::buffers::{ObjectPool, Recycle, take_cleared},
+    worker::Worker,
 };
 
 /// Text size in bytes at which a batch is submitted to the writer without waiting for the next clock tick.

@@ -8,10 +8,7 @@ use std::{future::poll_fn, pin::Pin, time::Duration};
 
 use tokio::{io::AsyncWrite, net::TcpStream};
 
-use crate::{
-    net::stream::Stream,
-    worker::{Worker, clock::Timer},
-};
+use crate::{net::stream::Stream, runtime::clock::Timer, worker::Worker};
 
 /// How long the peer may acknowledge no data at all before it is reset anyway.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(30);

@@ -19,15 +19,15 @@ use crate::{
     generation::session::{CloseReason, reset_on_close},
     metrics::{AppMetrics, LocalCounter},
     net::stream::Stream,
+    runtime::{
+        buffers::Buffer,
+        clock::{Expiry, Timer},
+    },
     tcp::{
         self, CloseTracker, CopyError, CopyResult, DirectionState, Streams,
         linger::{self, SendQueues},
     },
-    worker::{
-        Worker,
-        buffers::Buffer,
-        clock::{Expiry, Timer},
-    },
+    worker::Worker,
 };
 
 /// Number of reads in one direction before it yields to other tasks: 1 MiB if the buffers are full.

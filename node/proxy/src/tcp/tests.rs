@@ -11,8 +11,9 @@ use tokio::{
 use super::*;
 use crate::{
     accept::admission::Admission,
+    runtime::clock::TICK,
     upstream::balance::Strategies,
-    worker::{HandshakeLimits, RequestCounts, Worker, WorkerShared, clock::TICK, overload::Overload},
+    worker::{HandshakeLimits, RequestCounts, Worker, WorkerShared, overload::Overload},
 };
 
 const BULK_BYTES: usize = 6 << 20;

@@ -26,10 +26,8 @@ use crate::{
     config::TlsVersion,
     generation::state::ActiveConfig,
     port::PortBinding,
-    worker::{
-        Worker,
-        clock::{AbortHandle, Timer},
-    },
+    runtime::clock::{AbortHandle, Timer},
+    worker::Worker,
 };
 
 pub(crate) struct TlsClient {

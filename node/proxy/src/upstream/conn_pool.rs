@@ -17,9 +17,10 @@ use crate::{
     http::{h2::client::ClientConn, upstream_conn::UpstreamConn},
     metrics::{AppMetrics, TargetDetailMetrics, TargetMetrics},
     net::{address::Address, stream::Stream},
+    runtime::clock::millis,
     tls::upstream::UpstreamTransport,
     upstream::{concurrency_limit::Permit, ewma::Latency},
-    worker::{Worker, clock::millis},
+    worker::Worker,
 };
 
 mod multiplexed;

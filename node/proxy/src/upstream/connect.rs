@@ -44,6 +44,7 @@ use crate::{
     log::AttemptLog,
     metrics::AppMetrics,
     net::{address::Address, socket::self_connect::reject_self_connect, stream::Stream},
+    runtime::clock::{Clock, Expiry, Timer},
     upstream::{
         Endpoint,
         concurrency_limit::{self, Permit},
@@ -51,10 +52,7 @@ use crate::{
         endpoint_stats::EndpointStats,
         scale_to,
     },
-    worker::{
-        Worker,
-        clock::{Clock, Expiry, Timer},
-    },
+    worker::Worker,
 };
 
 /// How long to wait for one address before the other family is tried as well (RFC 8305 §5, Connection Attempt Delay).
@@ -582,7 +580,7 @@ impl<'a> Attempts<'a> {
     fn attempt_deadline(&self, now: u64, concurrent: usize) -> u64 {
         let all = self.view.set.available.len() + self.view.set.reserve.len();
         let others = all.saturating_sub(self.tried.len() + concurrent);
-        if others == 0 || self.deadline == crate::worker::clock::NEVER {
+        if others == 0 || self.deadline == crate::runtime::clock::NEVER {
             return self.deadline;
         }
         now + self.deadline.saturating_sub(now).div_ceil(2)

@@ -12,10 +12,8 @@ use crate::{
     config::ProxyProtocol,
     generation::state::WorkerConfig,
     net::proxy_protocol::{self, Header, ParseError, ParseOutcome},
-    worker::{
-        Worker,
-        clock::{Expiry, Timer},
-    },
+    runtime::clock::{Expiry, Timer},
+    worker::Worker,
 };
 
 /// Number of bytes needed to detect a PROXY header: the length of the longer signature, that of version 2.

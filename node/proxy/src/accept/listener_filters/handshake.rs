@@ -25,14 +25,12 @@ use crate::{
     metrics::TlsMetrics,
     net::stream::Stream,
     port::{LocalBinding, LocalPort, ServerName},
+    runtime::clock::{Expiry, Timer},
     tls::{
         client::TlsClient,
         failure::{FailureReason, HandshakeFailure},
     },
-    worker::{
-        Worker,
-        clock::{Expiry, Timer},
-    },
+    worker::Worker,
 };
 
 /// The ClientHello of a connection whose TLS is passed through to the upstream.

@@ -13,7 +13,7 @@ use super::super::{
     subrequest::SubrequestBody,
     upstream::{ConnectionOwner, UpstreamRequest, send_upstream},
 };
-use crate::{generation::state::WorkerConfig, worker::clock::Expiry};
+use crate::{generation::state::WorkerConfig, runtime::clock::Expiry};
 
 /// Largest response body from an authorization service, in bytes. A larger one makes the check fail.
 const RESPONSE_BYTES_MAX: usize = 64 * 1024;

@@ -14,7 +14,7 @@ use crate::{
         head::{Head, KnownHeader, header_lines::write_line},
         subrequest::SubrequestBody,
     },
-    worker::clock::Expiry,
+    runtime::clock::Expiry,
 };
 
 impl FilterChain {

@@ -19,8 +19,9 @@ use crate::{
         head::{Head, KnownHeader},
         upstream_conn::HeadError,
     },
+    runtime::clock::Timer,
     tcp::{linger::STALL_TIMEOUT, relay::UpstreamIo},
-    worker::{Worker, clock::Timer},
+    worker::Worker,
 };
 
 mod connection;

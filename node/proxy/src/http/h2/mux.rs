@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     config::Http2Limits,
-    worker::{buffers::WriteBufferPool, window_budget::Reservation},
+    runtime::{buffers::WriteBufferPool, window_budget::Reservation},
 };
 
 mod recv;

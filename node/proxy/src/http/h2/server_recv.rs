@@ -13,7 +13,7 @@ use crate::{
         forward::RequestBuffers,
         head::{MalformedHead, builder::HeadBuilder},
     },
-    worker::buffers::ObjectPool,
+    runtime::buffers::ObjectPool,
 };
 
 /// Payload of the PING that follows the first GOAWAY. Its ACK proves that the client has received the GOAWAY.

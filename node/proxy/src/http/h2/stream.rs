@@ -22,10 +22,7 @@ use super::{
     server_recv::NewStream,
     window::GROWN_BYTES_MAX,
 };
-use crate::{
-    net::stream::Stream,
-    worker::{Worker, clock::Timer},
-};
+use crate::{net::stream::Stream, runtime::clock::Timer, worker::Worker};
 
 /// Maximum size of the head of a response that the proxy generates itself, in bytes of HTTP/1.1 text.
 const LOCAL_HEAD_BYTES_MAX: usize = 64 * 1024;

@@ -32,11 +32,9 @@ use super::{
 };
 use crate::{
     net::stream::Stream,
+    runtime::clock::{Expiry, Timer},
     tcp::linger::STALL_TIMEOUT,
-    worker::{
-        Worker,
-        clock::{Expiry, Timer},
-    },
+    worker::Worker,
 };
 
 /// Maximum number of bytes to read from a stream at once.

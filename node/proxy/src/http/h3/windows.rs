@@ -15,7 +15,7 @@ use quinn::{Connection, VarInt};
 
 use crate::{
     config::Http2Limits,
-    worker::window_budget::{Reservation, WindowBudget},
+    runtime::window_budget::{Reservation, WindowBudget},
 };
 
 /// The receive window of a stream while the budget has headroom, in bytes: 150 Mbit/s at a round-trip time of 100 ms.

@@ -18,7 +18,8 @@ use crate::{
         upstream_conn::{HeadError, UpstreamConn},
     },
     metrics::AppMetrics,
-    worker::{Worker, clock::Expiry},
+    runtime::clock::Expiry,
+    worker::Worker,
 };
 
 /// How long to wait for an endpoint's `100 Continue`. Then the body is sent anyway (RFC 9110 §10.1.1).

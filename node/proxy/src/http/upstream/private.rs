@@ -28,11 +28,9 @@ use crate::{
         head::Head,
         upstream_conn::UpstreamConn,
     },
+    runtime::clock::{Expiry, millis},
     upstream::conn_pool::LocalEndpoint,
-    worker::{
-        Worker,
-        clock::{Expiry, millis},
-    },
+    worker::Worker,
 };
 
 mod choice;

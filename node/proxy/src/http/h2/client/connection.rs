@@ -30,9 +30,10 @@ use crate::{
     },
     metrics::AppMetrics,
     net::stream::Stream,
+    runtime::buffers::ReadBufferPool,
     tcp::UpstreamGuard,
     upstream::conn_pool::PendingConnect,
-    worker::{Worker, buffers::ReadBufferPool},
+    worker::Worker,
 };
 
 /// How long to wait for an endpoint's first bytes when it is not known to support HTTP/2.

@@ -23,7 +23,7 @@ use crate::{
         head::{Head, MalformedHead},
         upstream_conn::{HEAD_BYTES_MAX, HeadError},
     },
-    worker::buffers::{ObjectPool, WriteBufferPool},
+    runtime::buffers::{ObjectPool, WriteBufferPool},
 };
 
 /// Maximum number of concurrent requests on one connection, if the endpoint allows that many. Further requests use

@@ -31,7 +31,7 @@ use super::{
     },
     remote::{self, BODY_BYTES_MAX, RemotePeer, body},
 };
-use crate::{fuzz::Choices, worker::window_budget::WindowBudget};
+use crate::{fuzz::Choices, runtime::window_budget::WindowBudget};
 
 /// Maximum number of steps per input. This keeps a conforming remote peer below the limits on closed streams.
 const STEPS_MAX: usize = 200;

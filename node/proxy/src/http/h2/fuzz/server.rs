@@ -18,7 +18,7 @@ use crate::{
     config::Http2Limits,
     fuzz::{Choices, reference::check_request},
     http::{connection::Downstream, forward::RequestBuffers, head::Head},
-    worker::buffers::ObjectPool,
+    runtime::buffers::ObjectPool,
 };
 
 /// Serves any series of requests on one connection; see [`connection`](super::connection) for what is checked.

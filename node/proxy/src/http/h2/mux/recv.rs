@@ -300,7 +300,7 @@ mod tests {
     use std::{rc::Rc, task::Waker, time::Duration};
 
     use super::*;
-    use crate::{config::Http2Limits, worker::window_budget::WindowBudget};
+    use crate::{config::Http2Limits, runtime::window_budget::WindowBudget};
 
     const CHUNK: [u8; 1024] = [0; 1024];
 

@@ -1,0 +1,9 @@
+//! Services that each worker thread provides to its connections: timers, buffers, pipes and scheduling.
+
+pub(crate) mod buffers;
+pub(crate) mod clock;
+pub(crate) mod epoll_set;
+pub(crate) mod pipe;
+pub(crate) mod sweep;
+pub(crate) mod time_slice;
+pub(crate) mod window_budget;
