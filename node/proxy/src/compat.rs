@@ -38,6 +38,10 @@ pub(crate) mod config {
 
 pub(crate) mod root {
     #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `access_log`")]
+    pub use crate::access_log as log;
+
+    #[doc(hidden)]
     #[deprecated(since = "0.3.0", note = "renamed to `ProbeListenerError`")]
     pub use crate::ProbeListenerError as DoorError;
 

@@ -29,7 +29,6 @@ pub mod certificate;
 pub mod config;
 pub mod files;
 mod group;
-pub mod log;
 pub mod metrics;
 mod port;
 mod secret;
@@ -72,6 +71,7 @@ pub use upstream::{
     grpc_health::grpc_health,
 };
 
+pub mod access_log;
 mod compat;
 mod net;
 mod runtime;

@@ -22,6 +22,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use crate::{
     Layers,
     accept::admission::Admission,
+    access_log::{self, AccessLog, Traces, Watch},
     acme_challenge::{self, AcmeChallenges},
     certificate::store,
     config::{AppConfig, NamesPolicy, Protocol, ProxyConfig, TransportProtocol},
@@ -32,7 +33,6 @@ use crate::{
     generation::{filters::Filters, stats::GenerationStats},
     group::GroupConfig,
     http::auth::Signers,
-    log::{self, AccessLog, Traces, Watch},
     metrics,
     net::{
         port_key::PortKey,
@@ -182,7 +182,7 @@ impl Proxy {
         let workers = config.workers.max(1);
         let (log, records) = AccessLog::new(workers);
         let log = Arc::new(log);
-        log::writer::start(&log, records)?;
+        access_log::writer::start(&log, records)?;
         let shared = Arc::new(WorkerShared {
             strategies,
             layers,

@@ -34,12 +34,12 @@ pub(crate) mod socket;
 
 use crate::{
     accept::listener_filters::DownstreamInfo,
+    access_log::{AttemptLog, RecordBuilder},
     generation::{
         session::{AdmittedConnection, CloseReason, reset_on_close},
         state::{GenerationGuard, PickError, WorkerConfig},
     },
     http::route::RouteRequest,
-    log::{AttemptLog, RecordBuilder},
     metrics::{AppMetrics, LocalCounter},
     net::{
         address::Address,

@@ -28,6 +28,7 @@ use tokio::{
 use crate::{
     Layers,
     accept::{admission::Admission, listener::Listeners, quic},
+    access_log::{self, AccessLog},
     acme_challenge,
     config::{Http2Limits, PoolConfig, ProxyConfig},
     control::RunningPool,
@@ -39,7 +40,6 @@ use crate::{
         date::CachedDate, filter::LocalFilter, forward::RequestBuffers, head::Head, mirror::MirrorLimiter,
         parking::ParkedConnections,
     },
-    log::{self, AccessLog},
     metrics::{AppMetrics, FilterMetrics, LimitMetrics, Registry, TargetMetrics},
     net::socket::PortSockets,
     port::{KnownBindings, ListenerState, LocalPort, PortBinding},
@@ -196,7 +196,7 @@ pub(crate) struct Worker {
     pub(crate) mirrors: MirrorLimiter,
     pub(crate) parking: ParkedConnections,
     pub(crate) preconnector: Preconnector,
-    pub(crate) log: Rc<log::WorkerLog>,
+    pub(crate) log: Rc<access_log::WorkerLog>,
     pub(crate) limit_metrics: Rc<LimitMetrics>,
     /// Number of sessions and requests that are backing off because every endpoint refuses connections.
     pub(crate) connect_retries_waiting: Cell<usize>,
@@ -338,7 +338,7 @@ impl Worker {
             connect_retries_waiting: Cell::new(0),
             loop_log_at: Cell::new(0),
             index,
-            log: Rc::new(log::WorkerLog::new(&shared.log)),
+            log: Rc::new(access_log::WorkerLog::new(&shared.log)),
             shared,
             clock: Clock::new(),
             buffers: Rc::default(),

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use flotilla_proxy::log::Batch;
+use flotilla_proxy::access_log::Batch;
 use metrics::counter;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;

@@ -22,6 +22,7 @@ use crate::{
         listener_filters::{AccessRules, ListenerFilters},
         rate_limit::RateLimiter,
     },
+    access_log,
     config::{AppConfig, CheckKind, HashOn, MetricsDetail, PoolConfig, PortConfig, Protocol},
     control::Compiled,
     generation::{
@@ -38,11 +39,9 @@ use crate::{
         headers::{self, ClientInfo},
         route::Router,
     },
-    log,
     metrics::{AppMetrics, AuthMetrics, PortMetrics, TlsMetrics, UdpMetrics},
     port::{HostClaims, ListenerState},
-    tls::Tls,
-    tls::upstream::UpstreamTransport,
+    tls::{Tls, upstream::UpstreamTransport},
     upstream::{
         self, EndpointSet, Upstream,
         balance::{Balance, Candidates},
@@ -179,12 +178,12 @@ pub(crate) struct LocalGeneration {
     /// Filters that requests pass through before the layers.
     pub(crate) filters: Vec<Rc<LocalFilter>>,
     /// The app's fields in access log records; created with the first record.
-    log: OnceCell<Arc<log::LogSource>>,
+    log: OnceCell<Arc<access_log::LogSource>>,
 }
 
 impl LocalGeneration {
-    pub(crate) fn log_source(&self) -> &Arc<log::LogSource> {
-        self.log.get_or_init(|| Arc::new(log::LogSource::new(&self.generation)))
+    pub(crate) fn log_source(&self) -> &Arc<access_log::LogSource> {
+        self.log.get_or_init(|| Arc::new(access_log::LogSource::new(&self.generation)))
     }
 
     pub(crate) fn new(worker: &Worker, generation: &Arc<Generation>) -> LocalGeneration {

@@ -24,11 +24,11 @@ use super::{
     upstream_conn::UpstreamIo,
 };
 use crate::{
+    access_log::{Reason, RecordBuilder},
     generation::{
         session::{CloseReason, reset_on_close},
         state::{GenerationGuard, WorkerConfig},
     },
-    log::{Reason, RecordBuilder},
     metrics::{AppMetrics, LimitMetrics},
     net::stream::Stream,
     port::ListenerRef,

@@ -35,9 +35,9 @@ use super::{
     upstream::{ConnectionOwner, UpstreamRequest, UpstreamResponse, send_upstream},
 };
 use crate::{
+    access_log::RecordBuilder,
     config::ContentCoding,
     generation::state::{GenerationGuard, WorkerConfig},
-    log::RecordBuilder,
     metrics::AppMetrics,
     runtime::buffers::Recycle,
     upstream::concurrency_limit::Permit,

@@ -26,9 +26,9 @@ use super::{
     upstream_conn::UpstreamConn,
 };
 use crate::{
+    access_log::AttemptLog,
     config::{RetryConfig, UpstreamProtocol},
     generation::state::{PickError, WorkerConfig},
-    log::AttemptLog,
     metrics::AppMetrics,
     net::stream::Stream,
     runtime::clock::Expiry,

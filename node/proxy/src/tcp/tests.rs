@@ -33,7 +33,7 @@ fn worker() -> Worker {
         acme_challenges: Default::default(),
         quic: Default::default(),
         reset_secret: Default::default(),
-        log: Arc::new(crate::log::AccessLog::new(1).0),
+        log: Arc::new(crate::access_log::AccessLog::new(1).0),
         release_memory: || (),
     };
     Worker::new(0, Arc::new(shared))

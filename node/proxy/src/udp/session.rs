@@ -4,11 +4,11 @@ use std::{mem, net::SocketAddr, rc::Rc, time::Duration};
 
 use super::batch::LocalAddr;
 use crate::{
+    access_log::{Reason, RecordBuilder},
     generation::{
         session::{AdmittedConnection, CloseReason},
         state::{GenerationGuard, WorkerConfig},
     },
-    log::{Reason, RecordBuilder},
     metrics::{AppMetrics, UdpMetrics},
     net::address::Address,
     tcp::UpstreamGuard,

@@ -39,9 +39,9 @@ use tokio_rustls::TlsConnector;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    access_log::AttemptLog,
     config::UpstreamProtocol,
     generation::state::{EndpointView, LocalPool, PickError, WorkerConfig},
-    log::AttemptLog,
     metrics::AppMetrics,
     net::{address::Address, socket::self_connect::reject_self_connect, stream::Stream},
     runtime::clock::{Clock, Expiry, Timer},

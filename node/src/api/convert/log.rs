@@ -1,7 +1,7 @@
 //! Converts access log records to API messages. PURE.
 
 use flotilla_api::v1::{Event, LogRecord, log_record};
-use flotilla_proxy::log::{Kind, Record};
+use flotilla_proxy::access_log::{Kind, Record};
 
 pub(crate) fn log_record_to_pb(record: Record<'_>, node: &str) -> LogRecord {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();

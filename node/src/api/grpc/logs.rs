@@ -10,7 +10,7 @@ use std::{
 };
 
 use flotilla_api::v1::{LogRecord, LogsReply, WatchEventsRequest, WatchLogsRequest, log_record::Kind};
-use flotilla_proxy::log::{Batch, Watch};
+use flotilla_proxy::access_log::{Batch, Watch};
 use flotilla_raft_store::{Availability, Member, NodeId};
 use futures_util::{Stream, StreamExt as _};
 use tokio::{

@@ -7,6 +7,7 @@ use http::Method;
 use super::{Exchange, RequestBuffers};
 use crate::{
     accept::rate_limit,
+    access_log::RecordBuilder,
     config::{HashOn, RateKey},
     generation::state::WorkerConfig,
     http::{
@@ -23,7 +24,6 @@ use crate::{
         route::{PathConsumers, RouteDestination, RouteRequest, SafePath, Split},
         upstream::ConnectionOwner,
     },
-    log::RecordBuilder,
     tls::client::Identity,
     upstream::hash_key,
 };

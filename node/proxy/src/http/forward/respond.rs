@@ -4,6 +4,7 @@ use std::{future::poll_fn, rc::Rc, task::Poll};
 
 use super::{Exchange, KeepAlive, RequestBuffers};
 use crate::{
+    access_log::Reason,
     config::ContentCoding,
     generation::{session::CloseReason, state::WorkerConfig},
     http::{
@@ -21,7 +22,6 @@ use crate::{
         middleware::MiddlewareCall,
         upstream::{UploadState, UpstreamResponse},
     },
-    log::Reason,
 };
 
 /// What follows the head of an upstream response: a body, or a tunnel.

@@ -330,7 +330,7 @@ mod tests {
     use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
     use super::*;
-    use crate::log::{
+    use crate::access_log::{
         Batch, LogSource, Reason,
         record::{Entry, TEXT_FIELDS},
     };
