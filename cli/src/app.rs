@@ -20,10 +20,10 @@ use clap::Subcommand;
 use flotilla_api::v1::{AppDescription, DescribeAppRequest, ListAppsRequest};
 
 use crate::{
-    args::GlobalArgs,
     client::{Client, fleet},
     convert,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
 };
 
 #[derive(Debug, Subcommand)]

@@ -7,9 +7,9 @@ use tokio::time::{Duration, sleep};
 use tonic::{Response, Status};
 
 use crate::{
-    args::GlobalArgs,
     client::cluster,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     humanize::{local_time, rfc3339},
     json,
     output::{Format, json_line},

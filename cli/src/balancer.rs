@@ -8,8 +8,8 @@ mod remove;
 use clap::Subcommand;
 
 use crate::{
-    args::GlobalArgs,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
 };
 
 #[derive(Debug, Subcommand)]

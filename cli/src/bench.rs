@@ -24,8 +24,8 @@ use self::{
     load::{Load, LoadStats},
 };
 use crate::{
-    args::GlobalArgs,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
 };
 
 #[derive(Debug, Subcommand)]

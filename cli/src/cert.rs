@@ -10,9 +10,9 @@ use jiff::tz::TimeZone;
 use serde_json::{Value, json};
 
 use crate::{
-    args::GlobalArgs,
     client::{Client, certificates},
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     humanize::{local_time, printable, rfc3339},
     json,
     output::Style,

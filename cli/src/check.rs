@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    args::GlobalArgs,
     client::{Client, fleet},
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     humanize::plural,
     output::{OutputArg, Style},
 };

@@ -20,8 +20,8 @@ mod vote;
 use clap::Subcommand;
 
 use crate::{
-    args::GlobalArgs,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
 };
 
 #[derive(Debug, Subcommand)]

@@ -11,10 +11,11 @@ use flotilla_api::v1::{ListAppsRequest, ListNodesRequest, ListTargetsRequest};
 use tokio::time::timeout;
 
 use crate::{
-    args::{Cli, GlobalArgs},
+    args::Cli,
     client::{Client, fleet},
     context::store::Contexts,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
 };
 
 /// Timeout for fetching names from the fleet, while the user waits for the completion.

@@ -7,8 +7,9 @@ use clap::CommandFactory as _;
 use clap_complete::Shell as Dialect;
 
 use crate::{
-    args::{Cli, GlobalArgs},
+    args::Cli,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
 };
 
 /// Print the completion script for a shell

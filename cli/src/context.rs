@@ -17,9 +17,9 @@ use self::{
     store::{Contexts, directory, is_valid_name, no_home_error, parse, path, to_toml},
 };
 use crate::{
-    args::GlobalArgs,
     client::{Client, cluster},
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     table,
 };
 

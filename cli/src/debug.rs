@@ -5,8 +5,8 @@ mod dump;
 use clap::Subcommand;
 
 use crate::{
-    args::GlobalArgs,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
 };
 
 #[derive(Debug, Subcommand)]

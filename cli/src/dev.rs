@@ -27,9 +27,9 @@ use tokio::{
 use self::{banner::Banner, bootstrap::form_cluster, child::Children, demo::Targets, layout::Layout};
 use crate::{
     app::apply::apply,
-    args::GlobalArgs,
     client::Client,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     spec_file,
 };
 

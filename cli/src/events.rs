@@ -10,9 +10,9 @@ use tonic::{Response, Status};
 
 use crate::{
     app::with_suggestion,
-    args::GlobalArgs,
     client::fleet,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     humanize::local_time,
     json,
     output::{Format, Output, json_line},

@@ -3,9 +3,9 @@
 use serde_json::json;
 
 use crate::{
-    args::GlobalArgs,
     codes::{CODES, CodeExplanation},
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     output::Style,
 };
 

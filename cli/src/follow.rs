@@ -22,9 +22,9 @@ use self::{
     screen::ProgressDisplay,
 };
 use crate::{
-    args::GlobalArgs,
     client::{Client, fleet},
     exit::{self, Exit, Failure},
+    globals::GlobalArgs,
     output::{Format, Output},
 };
 

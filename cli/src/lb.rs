@@ -11,9 +11,9 @@ use flotilla_api::v1::{ExportRequest, export_request};
 use tokio::{process::Command, time::sleep};
 
 use crate::{
-    args::GlobalArgs,
     client::fleet,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
 };
 
 /// Delay before a broken watch stream is reopened.

@@ -14,6 +14,7 @@ extern crate flotilla_panics as tokio;
 mod args;
 mod client;
 mod complete;
+mod globals;
 mod regions;
 mod spec_file;
 
@@ -64,8 +65,9 @@ use clap::Parser;
 use flotilla_spec::mask;
 
 use crate::{
-    args::{Cli, CliCommand, GlobalArgs},
+    args::{Cli, CliCommand},
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     output::OutputArg,
 };
 

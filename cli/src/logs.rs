@@ -10,9 +10,9 @@ use tokio::time::sleep;
 
 use crate::{
     app::with_suggestion,
-    args::GlobalArgs,
     client::fleet,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     humanize::{local_time, plural, rfc3339},
     output::{Format, Output, json_line},
     table::{self, number, or_dash, text},

@@ -5,8 +5,9 @@ use std::{fs, path::PathBuf};
 use clap::CommandFactory as _;
 
 use crate::{
-    args::{Cli, GlobalArgs},
+    args::Cli,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
 };
 
 /// Write a man page for each command to a directory

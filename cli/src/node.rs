@@ -27,9 +27,9 @@ use flotilla_node::{
 pub use flotilla_node::{Extensions, proxy};
 
 use crate::{
-    args::GlobalArgs,
     check::{Check, Section, print_report},
     exit::{Exit, Failure},
+    globals::GlobalArgs,
 };
 
 /// Minimum free disk space for a node, in bytes, unless its config file sets another value.
@@ -159,7 +159,7 @@ pub(crate) fn run_preflight(args: &crate::check::Args, globals: &GlobalArgs) -> 
                 .join
                 .addresses
                 .iter()
-                .map(|member| check_reachable(&crate::args::with_default_port(member)))
+                .map(|member| check_reachable(&crate::globals::with_default_port(member)))
                 .collect();
             sections.push(Section { name: "members to join".to_owned(), checks });
         }

@@ -7,8 +7,8 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use crate::{
-    args::GlobalArgs,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     output::Output,
     table::{self, TableCell, text},
     watch::{CommandOutput, watch},

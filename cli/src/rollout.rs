@@ -8,9 +8,9 @@ use clap::Subcommand;
 use flotilla_api::v1::steer_rollout_request::Word;
 
 use crate::{
-    args::GlobalArgs,
     events,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
 };
 
 #[derive(Debug, Subcommand)]

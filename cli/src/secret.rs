@@ -8,9 +8,9 @@ use flotilla_api::v1::{ListSecretsRequest, PutSecretRequest, RemoveSecretRequest
 use serde_json::json;
 
 use crate::{
-    args::GlobalArgs,
     client::cluster,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
 };
 
 #[derive(Debug, Subcommand)]

@@ -19,10 +19,10 @@ use crate::{
         apply::{self, Wait},
         failed_apply, modules, plan, prune,
     },
-    args::GlobalArgs,
     cert,
     client::{Client, fleet},
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     humanize::plural,
     spec_file::SpecFiles,
 };

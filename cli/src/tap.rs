@@ -3,8 +3,8 @@
 use flotilla_api::v1::WatchLogsRequest;
 
 use crate::{
-    args::GlobalArgs,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     logs::{self, parse_status_range},
 };
 

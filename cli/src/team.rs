@@ -9,9 +9,9 @@ use serde_json::json;
 
 use self::flags::{GrantArgs, ObjectArgs, QuotaArgs};
 use crate::{
-    args::GlobalArgs,
     client::Client,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     json,
 };
 

@@ -10,9 +10,9 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until};
 
 use crate::{
-    args::GlobalArgs,
     client::{Client, fleet},
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     output::{Format, json_line},
     regions::Region,
     table::{self, TableCell, text},

@@ -3,8 +3,8 @@
 use serde_json::json;
 
 use crate::{
-    args::GlobalArgs,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
 };
 
 pub(crate) fn run(globals: &GlobalArgs) -> Result<Exit, Failure> {

@@ -9,11 +9,11 @@ use serde_json::{Value, json};
 
 use super::{modules, plan, prune};
 use crate::{
-    args::GlobalArgs,
     cert,
     client::{Client, fleet},
     exit::{Exit, Failure},
     follow::{RolloutRef, WaitUntil, follow},
+    globals::GlobalArgs,
     json, regions, spec_file,
 };
 

@@ -13,9 +13,9 @@ use tokio::time::{Instant, sleep};
 
 use super::{describe, with_suggestion};
 use crate::{
-    args::GlobalArgs,
     client::{Client, fleet},
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     humanize::{clock_time, plural},
     json,
 };

@@ -6,10 +6,10 @@ use flotilla_api::v1::{
 
 use super::{describe, failed_apply, history};
 use crate::{
-    args::GlobalArgs,
     cert,
     exit::{Exit, Failure},
     follow,
+    globals::GlobalArgs,
     humanize::printable,
     json,
     output::Style,

@@ -6,8 +6,8 @@ use serde_json::json;
 
 use super::describe;
 use crate::{
-    args::GlobalArgs,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     humanize::local_time,
     json,
     output::Style,

@@ -5,9 +5,9 @@ use serde_json::json;
 
 use super::failed_apply;
 use crate::{
-    args::GlobalArgs,
     client::fleet,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     json,
     output::{Format, Output},
     regions::{self, RegionOutput},

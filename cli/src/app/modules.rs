@@ -6,9 +6,9 @@ use flotilla_api::v1::{ModuleToCome, PutModuleReply, PutModuleRequest};
 use flotilla_spec::{MODULE_PART_BYTES_MAX, ModuleDigest, Modules};
 
 use crate::{
-    args::GlobalArgs,
     client::{Client, fleet},
     exit::{Exit, Failure},
+    globals::GlobalArgs,
 };
 
 /// Maximum number of responses that may report no upload progress. Stalls can be harmless: another client may be

@@ -8,9 +8,9 @@ use serde_json::json;
 
 use super::{apply, modules};
 use crate::{
-    args::GlobalArgs,
     client::{Client, fleet},
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     json,
     output::Style,
     spec_file,

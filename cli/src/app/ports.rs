@@ -5,9 +5,9 @@ use serde_json::json;
 
 use super::with_suggestion;
 use crate::{
-    args::GlobalArgs,
     client::fleet,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     json,
     output::Output,
     table::{self, number, or_dash, text},

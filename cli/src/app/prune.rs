@@ -13,9 +13,9 @@ use serde_json::json;
 
 use super::plan;
 use crate::{
-    args::GlobalArgs,
     client::{Client, fleet},
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     humanize::plural,
     json, spec_file,
 };

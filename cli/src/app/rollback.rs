@@ -5,10 +5,10 @@ use serde_json::json;
 
 use super::with_suggestion;
 use crate::{
-    args::GlobalArgs,
     client::fleet,
     exit::{Exit, Failure},
     follow::{RolloutRef, WaitUntil, follow},
+    globals::GlobalArgs,
     json,
 };
 

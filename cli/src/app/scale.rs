@@ -5,9 +5,9 @@ use serde_json::json;
 
 use super::{describe, with_suggestion};
 use crate::{
-    args::GlobalArgs,
     client::fleet,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     humanize::plural,
     json,
 };

@@ -5,8 +5,8 @@ use std::{fs, path::PathBuf};
 use flotilla_spec::REFERENCE;
 
 use crate::{
-    args::GlobalArgs,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     output::Format,
 };
 

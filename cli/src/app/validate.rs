@@ -4,8 +4,8 @@ use flotilla_spec::{AppSpec, CheckKind, Listen};
 use serde_json::{Value, json};
 
 use crate::{
-    args::GlobalArgs,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     output::Style,
     spec_file,
     table::{self, number, text},

@@ -8,9 +8,9 @@ use tokio::time::{Instant, sleep};
 
 use super::list::fetch_balancers;
 use crate::{
-    args::GlobalArgs,
     client::{Client, fleet},
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     json,
 };
 

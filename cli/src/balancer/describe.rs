@@ -6,8 +6,8 @@ use flotilla_api::v1::BalancerStatus;
 
 use super::list::{fetch_balancers, format_kind, problems};
 use crate::{
-    args::GlobalArgs,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     humanize::age,
     json,
     output::Output,

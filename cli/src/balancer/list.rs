@@ -4,9 +4,9 @@ use flotilla_api::v1::{BalancerServer, BalancerStatus, ListBalancersRequest, bal
 use serde_json::json;
 
 use crate::{
-    args::GlobalArgs,
     client::{Client, fleet},
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     humanize::age,
     json,
     output::{Format, Output},

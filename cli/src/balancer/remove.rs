@@ -4,9 +4,9 @@ use flotilla_api::v1::RemoveBalancerRequest;
 use serde_json::json;
 
 use crate::{
-    args::GlobalArgs,
     client::fleet,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
 };
 
 /// Stop syncing a load balancer

@@ -5,9 +5,9 @@ use flotilla_api::v1::{Alarm, ClearAlarmsRequest, ClusterStatusRequest};
 use serde_json::json;
 
 use crate::{
-    args::GlobalArgs,
     client::{Client, cluster, fleet},
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     humanize::{plural, printable},
     json,
     output::Style,

@@ -7,9 +7,9 @@ use tokio::time::timeout;
 
 use super::backup_file;
 use crate::{
-    args::GlobalArgs,
     client::cluster,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     output::Style,
 };
 

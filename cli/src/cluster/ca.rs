@@ -5,10 +5,10 @@ use flotilla_api::v1::{ListUsersRequest, RotateRequest};
 use serde_json::json;
 
 use crate::{
-    args::GlobalArgs,
     client::cluster,
     context::key::renew,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
 };
 
 #[derive(Debug, Subcommand)]

@@ -6,10 +6,10 @@ use flotilla_api::v1::{InitReply, InitRequest};
 use serde_json::json;
 
 use crate::{
-    args::GlobalArgs,
     client::{Client, cluster},
     context::key::{IssuedCredentials, UserKey},
     exit::{Exit, Failure},
+    globals::GlobalArgs,
 };
 
 /// Create a cluster, with the node at --addr as its first member

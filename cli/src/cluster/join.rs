@@ -6,9 +6,9 @@ use flotilla_api::v1::{InviteRequest, JoinRequest};
 use serde_json::json;
 
 use crate::{
-    args::{GlobalArgs, with_default_port},
     client::{Client, cluster},
     exit::{Exit, Failure},
+    globals::{GlobalArgs, with_default_port},
 };
 
 /// How long the invitation for the joining node is valid.

@@ -6,9 +6,9 @@ use serde_json::{Value, json};
 
 use super::restore::confirm;
 use crate::{
-    args::GlobalArgs,
     client::cluster,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     humanize::{age, local_time, plural},
     json,
     output::Style,

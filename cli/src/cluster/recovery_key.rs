@@ -19,9 +19,9 @@ use flotilla_api::{
 use serde_json::json;
 
 use crate::{
-    args::GlobalArgs,
     client::{Client, cluster},
     exit::{Exit, Failure},
+    globals::GlobalArgs,
 };
 
 const ERROR_CODE: &str = "E0530";

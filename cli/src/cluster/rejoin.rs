@@ -5,9 +5,9 @@ use serde_json::{Value, json};
 
 use super::restore::confirm;
 use crate::{
-    args::GlobalArgs,
     client::cluster,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
 };
 
 /// Make a node set its store aside and join again under a new id

@@ -16,9 +16,9 @@ use serde_json::{Value, json};
 use super::{backup_file, recovery_key};
 use crate::{
     app::apply::{self, Wait},
-    args::GlobalArgs,
     client::{Client, cluster},
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     humanize::plural,
     json,
     output::Style,

@@ -7,13 +7,13 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    args::GlobalArgs,
     client::{Client, cluster},
     context::{
         key::{IssuedCredentials, UserKey},
         store::Contexts,
     },
     exit::{Exit, Failure},
+    globals::GlobalArgs,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

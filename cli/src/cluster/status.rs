@@ -3,9 +3,9 @@
 use flotilla_api::v1::{ClusterStatusReply, ClusterStatusRequest, Node};
 
 use crate::{
-    args::GlobalArgs,
     client::fleet,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     humanize::{age, bytes},
     json,
     output::{Output, Style},

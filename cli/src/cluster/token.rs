@@ -8,9 +8,9 @@ use flotilla_api::v1::{CreateTokenRequest, Invitation, ListTokensRequest, Revoke
 use serde_json::json;
 
 use crate::{
-    args::GlobalArgs,
     client::cluster,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     humanize::local_time,
     json, table,
 };

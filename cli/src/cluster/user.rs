@@ -8,9 +8,9 @@ use serde_json::json;
 
 use super::token::print;
 use crate::{
-    args::GlobalArgs,
     client::cluster,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     json, table, team,
 };
 

@@ -6,8 +6,8 @@ use flotilla_api::v1::BackupApp;
 
 use super::{backup_file, recovery_key};
 use crate::{
-    args::GlobalArgs,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     humanize::plural,
     table::{self, number, text},
 };

@@ -3,8 +3,8 @@
 use flotilla_api::v1::set_node_request::Action;
 
 use crate::{
-    args::GlobalArgs,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     node::set,
 };
 

@@ -15,9 +15,9 @@ use flotilla_spec::{redact, scrub};
 use serde_json::{Value, json};
 
 use crate::{
-    args::GlobalArgs,
     client::{Client, fleet},
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     humanize::{bytes, plural},
     json, logs,
 };

@@ -22,7 +22,7 @@ use super::{
     parent_death::die_with_parent,
     startup_failure,
 };
-use crate::{args::GlobalArgs, exit::Failure};
+use crate::{exit::Failure, globals::GlobalArgs};
 
 /// Delay before a node that exited is restarted, long enough to watch the fleet operate without it. With a shorter
 /// delay, a killed leader would be back before the other nodes elect a new one.

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use serde_json::json;
 
 use crate::{
-    args::GlobalArgs,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     humanize::plural,
 };
 

@@ -4,8 +4,8 @@ use flotilla_api::v1::set_node_request::Action;
 
 use super::set;
 use crate::{
-    args::GlobalArgs,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
 };
 
 /// Stop placing new apps on a node

@@ -6,9 +6,9 @@ use flotilla_spec::AppSpec;
 
 use crate::{
     app::get::print_file,
-    args::GlobalArgs,
     client::cluster,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     humanize::{local_time, plural, printable},
 };
 

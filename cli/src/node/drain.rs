@@ -7,9 +7,9 @@ use tokio::time::{Instant, sleep};
 
 use super::set;
 use crate::{
-    args::GlobalArgs,
     client::Client,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     humanize::clock_time,
     json,
 };

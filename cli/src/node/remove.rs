@@ -13,9 +13,9 @@ use super::{
     set,
 };
 use crate::{
-    args::GlobalArgs,
     client::Client,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     humanize::clock_time,
     json,
 };

@@ -3,9 +3,9 @@
 use flotilla_api::v1::{ListNodesRequest, Node, SetNodeRequest, set_node_request::Action};
 
 use crate::{
-    args::GlobalArgs,
     client::{Client, fleet},
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     json,
 };
 

@@ -6,8 +6,8 @@ use flotilla_node::config::ConfigFile;
 use serde_json::json;
 
 use crate::{
-    args::GlobalArgs,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
 };
 
 /// Hot-restart the local node with a new binary, without closing any port or session

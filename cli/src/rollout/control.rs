@@ -4,10 +4,10 @@ use flotilla_api::v1::{SteerRolloutRequest, steer_rollout_request::Word};
 
 use crate::{
     app::with_suggestion,
-    args::GlobalArgs,
     client::fleet,
     exit::{Exit, Failure},
     follow::{render_progress, render_summary},
+    globals::GlobalArgs,
     json,
 };
 

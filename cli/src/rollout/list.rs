@@ -6,10 +6,10 @@ use serde_json::json;
 
 use crate::{
     app::with_suggestion,
-    args::GlobalArgs,
     client::{Client, fleet},
     exit::{Exit, Failure},
     follow::versions,
+    globals::GlobalArgs,
     humanize::local_time,
     json,
     output::Output,

@@ -5,9 +5,9 @@ use serde_json::json;
 
 use super::list::fetch_rollouts;
 use crate::{
-    args::GlobalArgs,
     exit::{Exit, Failure},
     follow::{RolloutRef, WaitUntil, follow, render_progress, render_summary},
+    globals::GlobalArgs,
     json,
     output::Style,
 };

@@ -7,9 +7,9 @@ use serde_json::json;
 
 use crate::{
     app::with_suggestion,
-    args::GlobalArgs,
     client::fleet,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     humanize::{age, printable},
     json,
     output::Output,

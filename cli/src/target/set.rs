@@ -6,9 +6,9 @@ use flotilla_api::v1::{SetTargetRequest, app_changed::Outcome, set_target_reques
 
 use crate::{
     app::with_suggestion,
-    args::GlobalArgs,
     client::fleet,
     exit::{Exit, Failure},
+    globals::GlobalArgs,
     humanize::printable,
     json,
 };

@@ -1,0 +1,299 @@
+//! The global flags, and the resolved form of them that every subcommand gets.
+
+use std::{path::PathBuf, pin::Pin, time::Duration};
+
+use clap::Args;
+
+use crate::{
+    client::Client,
+    context::{
+        self,
+        store::{self, Contexts},
+    },
+    exit::{Exit, Failure},
+    output::{ColorChoice, Output, OutputArg, OutputTarget, OutputTargetParser},
+    regions::Region,
+};
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Global options")]
+pub(crate) struct RawGlobalArgs {
+    /// Node addresses, comma-separated, tried in order [default: those of the context, else 127.0.0.1:7400]
+    #[arg(long, global = true, env = "FLOTILLA_ADDR", value_name = "HOST:PORT", value_delimiter = ',')]
+    addr: Option<Vec<String>>,
+    /// Context to use, as shown by `flotilla context list` [default: the one set by `context use`]; `app apply`, `app
+    /// list`, `node list`, `cluster status` and `top` also accept a comma-separated list or `all`
+    #[arg(long, global = true, env = "FLOTILLA_CONTEXT", value_name = "NAME")]
+    context: Option<String>,
+    /// Output format; `wide` is a table with more columns, `yaml` and `toml` are for `app get` only, `short` is for `check`
+    #[arg(short, long, global = true, value_parser = OutputTargetParser, value_name = "FORMAT", default_value = "table")]
+    output: OutputTarget,
+    /// Print only results and errors, without progress or hints
+    #[arg(short, long, global = true)]
+    quiet: bool,
+    /// Write debug logs to stderr; -vv includes the logs of libraries
+    #[arg(short, long, global = true, action = clap::ArgAction::Count)]
+    verbose: u8,
+    /// When to use colour
+    #[arg(long, global = true, value_enum, value_name = "WHEN", default_value_t)]
+    color: ColorChoice,
+    /// How long to wait for a response (default 30s) or for a rollout (default 10m)
+    #[arg(long, global = true, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    timeout: Option<Duration>,
+    /// Print tables without column headers
+    #[arg(long, global = true)]
+    no_headers: bool,
+}
+
+/// Address of the local node, used when neither `--addr` nor a context is set.
+const DEFAULT_ADDRESS: &str = "127.0.0.1:7400";
+
+/// The resolved global flags, which are passed to every subcommand.
+#[derive(Clone, Debug)]
+pub(crate) struct GlobalArgs {
+    pub(crate) output: Output,
+    addresses: Vec<String>,
+    /// Context name and node addresses of each cluster, if `--context` names several.
+    regions: Vec<(String, Vec<String>)>,
+    /// Output file, if `-o` was given a path instead of a format.
+    pub(crate) output_file: Option<PathBuf>,
+    /// Name of a requested context that does not exist.
+    pub(crate) unknown_context: Option<String>,
+    timeout: Option<Duration>,
+    pub(crate) verbose: u8,
+    /// The value of `-o` as given. [`GlobalArgs::output`] holds it resolved to a table or JSON.
+    pub(crate) output_arg: OutputArg,
+}
+
+impl RawGlobalArgs {
+    pub(crate) fn resolve(&self) -> GlobalArgs {
+        let requested = self.context.clone().filter(|name| !name.is_empty());
+        let multiple = requested.as_deref().filter(|name| *name == "all" || name.contains(','));
+        let is_multiple = multiple.is_some();
+        let (regions, missing) =
+            multiple.map(|names| resolve_regions(names, Contexts::load())).unwrap_or_default();
+        let (addresses, unknown_context) = match (&self.addr, requested.or_else(store::current)) {
+            // Each region has its own addresses.
+            _ if is_multiple => (Vec::new(), missing),
+            (Some(addresses), _) => (addresses.clone(), None),
+            (None, None) => (vec![DEFAULT_ADDRESS.to_owned()], None),
+            (None, Some(name)) => match Contexts::load().all.into_iter().find(|(known, _)| *known == name) {
+                Some((_, context)) => (context.addresses, None),
+                None => (Vec::new(), Some(name)),
+            },
+        };
+        let (output_arg, output_file) = match &self.output {
+            OutputTarget::Format(output_arg) => (*output_arg, None),
+            OutputTarget::File(output_file) => (OutputArg::default(), Some(output_file.clone())),
+        };
+        GlobalArgs {
+            unknown_context,
+            output: Output::new(output_arg.format(), self.quiet, !self.no_headers, self.color),
+            addresses: normalize_addresses(&addresses),
+            regions,
+            output_file,
+            timeout: self.timeout,
+            verbose: self.verbose,
+            output_arg,
+        }
+    }
+}
+
+/// Resolves a comma-separated list of context names, or `all`, to clusters. Also returns the first unknown name. PURE.
+fn resolve_regions(names: &str, contexts: Contexts) -> (Vec<(String, Vec<String>)>, Option<String>) {
+    let known =
+        contexts.all.into_iter().map(|(name, context)| (name, normalize_addresses(&context.addresses)));
+    let known: Vec<_> = known.collect();
+    if names == "all" {
+        let missing = known.is_empty().then(|| names.to_owned());
+        return (known, missing);
+    }
+    let mut regions: Vec<(String, Vec<String>)> = Vec::new();
+    for name in names.split(',').map(str::trim).filter(|name| !name.is_empty()) {
+        match known.iter().find(|(known, _)| known == name) {
+            Some(_) if regions.iter().any(|(named, _)| named == name) => {}
+            Some(region) => regions.push(region.clone()),
+            None => return (Vec::new(), Some(name.to_owned())),
+        }
+    }
+    (regions, None)
+}
+
+fn normalize_addresses(addresses: &[String]) -> Vec<String> {
+    addresses
+        .iter()
+        .map(|address| address.trim())
+        .filter(|address| !address.is_empty())
+        .map(with_default_port)
+        .collect()
+}
+
+impl GlobalArgs {
+    pub(crate) fn client(&self) -> Client {
+        Client::new(&self.addresses).with_timeout(self.request_timeout())
+    }
+
+    /// Whether the command applies to several clusters.
+    pub(crate) fn has_regions(&self) -> bool {
+        !self.regions.is_empty()
+    }
+
+    /// The clusters that the command applies to, each with global flags that address only that cluster.
+    pub(crate) fn regions(&self) -> Vec<Region> {
+        let without_regions = || Self { regions: Vec::new(), ..self.clone() };
+        if self.regions.is_empty() {
+            return vec![Region { name: String::new(), globals: without_regions() }];
+        }
+        let region = |(name, addresses): &(String, Vec<String>)| Region {
+            name: name.clone(),
+            globals: Self { addresses: addresses.clone(), ..without_regions() },
+        };
+        self.regions.iter().map(region).collect()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn for_tests(output: Output) -> Self {
+        Self {
+            output,
+            addresses: Vec::new(),
+            regions: Vec::new(),
+            output_file: None,
+            unknown_context: None,
+            timeout: None,
+            verbose: 0,
+            output_arg: OutputArg::Table,
+        }
+    }
+
+    pub(crate) fn addresses(&self) -> &[String] {
+        &self.addresses
+    }
+
+    /// Checks that at most one node address is given, for a request that must go to one specific node. `which`
+    /// describes that node in the error's hint.
+    pub(crate) fn require_single_address(&self, which: &str) -> Result<(), Failure> {
+        match self.addresses.len() {
+            0 | 1 => Ok(()),
+            count => Err(Failure::usage(format!(
+                "--addr or FLOTILLA_ADDR lists {count} nodes, but this command requires exactly one"
+            ))
+            .help(format!("specify {which}: flotilla --addr HOST cluster recover"))),
+        }
+    }
+
+    /// How long to wait for one response: `--timeout`, or 30 s by default.
+    pub(crate) fn request_timeout(&self) -> Duration {
+        self.timeout.unwrap_or(Duration::from_secs(30))
+    }
+
+    /// How long to wait for a rollout: `--timeout`, or 10 min by default.
+    pub(crate) fn rollout_timeout(&self) -> Duration {
+        self.timeout.unwrap_or(Duration::from_secs(600))
+    }
+
+    /// Runs an async subcommand to completion on a single-threaded runtime.
+    pub(crate) fn block_on(
+        &self,
+        command: impl Future<Output = Result<Exit, Failure>>,
+    ) -> Result<Exit, Failure> {
+        self.log_to_stderr();
+        run_boxed(Box::pin(command))
+    }
+
+    /// Enables logging to stderr according to `-v`: `-v` shows the CLI's debug logs, `-vv` also those of its libraries.
+    fn log_to_stderr(&self) {
+        match self.verbose {
+            0 => {}
+            1 => self.init_logging("flotilla_cli=debug"),
+            _ => self.init_logging("debug"),
+        }
+    }
+
+    /// Enables logging to stderr even without `-v`, for long-running subcommands whose only output is their log.
+    pub(crate) fn log_to_stderr_always(&self) {
+        match (self.output.quiet, self.verbose) {
+            (true, _) => self.init_logging("warn"),
+            (false, 0) => self.init_logging("info"),
+            (false, _) => self.init_logging("debug"),
+        }
+    }
+
+    pub(crate) fn init_logging(&self, level: &str) {
+        // Ignore the error if a subscriber is already installed, as in tests.
+        drop(
+            tracing_subscriber::fmt()
+                .with_env_filter(level)
+                .with_writer(std::io::stderr)
+                .with_ansi(self.output.stderr.color)
+                .try_init(),
+        );
+    }
+}
+
+/// Normalizes a node address: adds the default gRPC port 7400 if it has no port, and strips `http://` and trailing slashes.
+pub(crate) fn with_default_port(address: &str) -> String {
+    let address = address.strip_prefix("http://").unwrap_or(address).trim_end_matches('/');
+    let has_port = address.rsplit_once(':').is_some_and(|(host, port)| {
+        port.parse::<u16>().is_ok() && (!host.contains(':') || host.ends_with(']'))
+    });
+    match (has_port, address.contains(':') && !address.ends_with(']')) {
+        (true, _) => address.to_owned(),
+        (false, true) => format!("[{address}]:7400"),
+        (false, false) => format!("{address}:7400"),
+    }
+}
+
+/// Runs a subcommand, then renews the user's certificate if that is due. The future is boxed so that the runtime is
+/// compiled once instead of once per subcommand.
+fn run_boxed(command: Pin<Box<dyn Future<Output = Result<Exit, Failure>> + '_>>) -> Result<Exit, Failure> {
+    let command = async {
+        let outcome = command.await;
+        context::key::renew().await;
+        outcome
+    };
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(command)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_of_contexts_is_a_list_of_regions() {
+        let context = |name: &str| {
+            let context = store::Context {
+                cluster: name.to_owned(),
+                user: String::new(),
+                is_open: true,
+                addresses: vec![format!("{name}.example")],
+                authority: String::new(),
+                certificate: String::new(),
+                key: String::new(),
+            };
+            (name.to_owned(), context)
+        };
+        let named = |names: &str| {
+            let contexts = Contexts { all: ["ams", "fra", "sin"].map(context).into() };
+            let (regions, missing) = resolve_regions(names, contexts);
+            (regions.into_iter().map(|(name, _)| name).collect::<Vec<_>>().join(" "), missing)
+        };
+        assert_eq!(named("all"), ("ams fra sin".to_owned(), None));
+        assert_eq!(named("sin, ams,sin"), ("sin ams".to_owned(), None));
+        assert_eq!(named("fra,syd"), (String::new(), Some("syd".to_owned())));
+        assert_eq!(resolve_regions("all", Contexts::default()).1.as_deref(), Some("all"));
+    }
+
+    #[test]
+    fn an_address_without_a_port_means_the_grpc_port() {
+        for (input, expected) in [
+            ("10.0.0.7", "10.0.0.7:7400"),
+            ("n1.example:9", "n1.example:9"),
+            ("::1", "[::1]:7400"),
+            ("[::1]", "[::1]:7400"),
+            ("[::1]:9", "[::1]:9"),
+            ("http://n1.example:7400/", "n1.example:7400"),
+        ] {
+            assert_eq!(with_default_port(input), expected);
+        }
+    }
+}
