@@ -169,15 +169,15 @@ impl GlobalArgs {
         &self.addresses
     }
 
-    /// Checks that at most one node address is given, for a request that must go to one specific node. `which`
-    /// describes that node in the error's hint.
-    pub(crate) fn require_single_address(&self, which: &str) -> Result<(), Failure> {
+    /// Checks that at most one node address is given, for a request that must go to one specific node. The error's hint
+    /// describes that node with `which`, and repeats `command`.
+    pub(crate) fn require_single_address(&self, which: &str, command: &str) -> Result<(), Failure> {
         match self.addresses.len() {
             0 | 1 => Ok(()),
             count => Err(Failure::usage(format!(
                 "--addr or FLOTILLA_ADDR lists {count} nodes, but this command requires exactly one"
             ))
-            .help(format!("specify {which}: flotilla --addr HOST cluster recover"))),
+            .help(format!("specify {which}: flotilla --addr HOST {command}"))),
         }
     }
 

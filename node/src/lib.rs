@@ -2,34 +2,35 @@
 //!
 //! This is the only crate that depends on all three lower layers: the replicated state (`flotilla-raft-store`), the
 //! node API (`flotilla-api`) and the data plane (`flotilla-proxy`). Start with [`run`], then read `node.rs`,
-//! `rollout/plan.rs` and `agent/plan.rs`.
+//! `coordinator/plan.rs` and `agent/plan.rs`.
 
 #[cfg(test)]
 #[macro_use(test)]
 extern crate flotilla_panics as tokio;
 
-// Configuration and process setup.
-pub mod config;
-mod node;
-mod standalone;
+// The layers, from the bottom up. `docs/architecture.md` describes them.
+mod host;
 
-// Creating, joining and rejoining a cluster.
+pub mod config;
+
+mod telemetry;
+
 mod security;
 
-// The Raft member.
+mod raft;
 
-// Controllers that run on the leader.
+mod cluster;
+
+mod agent;
 mod balancer;
 mod certificates;
+mod coordinator;
 
-// Applying the desired state on every node.
-mod agent;
+mod api;
 
-// The gRPC and HTTP APIs.
-
-// Observability.
-
-// Operating system and I/O helpers.
+mod compat;
+mod node;
+mod standalone;
 
 // For tests.
 #[doc(hidden)]
@@ -45,6 +46,7 @@ pub use cluster::diagnostics::{
     Finding,
     preflight::{HostInfo, check_host},
 };
+pub use compat::root::*;
 pub use config::check::{CheckReport, check};
 /// The data plane, with the types needed to implement layers, signers and load balancing strategies.
 pub use flotilla_proxy as proxy;
@@ -57,12 +59,3 @@ pub use node::{
 };
 pub use standalone::{Applied, ApplyError, Standalone};
 pub use telemetry::logging::log_filter;
-
-mod api;
-mod cluster;
-mod compat;
-mod coordinator;
-mod host;
-mod raft;
-mod telemetry;
-pub use compat::root::*;

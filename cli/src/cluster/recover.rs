@@ -36,7 +36,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    globals.require_single_address("the surviving node")?;
+    globals.require_single_address("the surviving node", "cluster recover")?;
     let client = globals.client();
     let call = async |dry_run| {
         let recover = async |channel| cluster(channel).recover(RecoverRequest { dry_run }).await;

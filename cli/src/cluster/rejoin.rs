@@ -29,7 +29,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    globals.require_single_address("the node that is to rejoin")?;
+    globals.require_single_address("the node that is to rejoin", "cluster rejoin")?;
     let client = globals.client();
     let call = async |dry_run| {
         let rejoin = async |channel| cluster(channel).rejoin(RejoinRequest { dry_run }).await;

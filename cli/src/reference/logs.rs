@@ -2,7 +2,7 @@
 
 use std::{fmt::Write as _, fs};
 
-use flotilla_node::proxy::{config::LogField, log::Reason};
+use flotilla_node::proxy::{access_log::Reason, config::LogField};
 
 use super::{cell, check_page, repo_path};
 

@@ -23,6 +23,7 @@ mod udp;
 pub mod upstream;
 
 // Modules that those above are built on.
+pub mod access_log;
 mod acme_challenge;
 mod byte_set;
 pub mod certificate;
@@ -30,11 +31,14 @@ pub mod config;
 pub mod files;
 mod group;
 pub mod metrics;
+mod net;
 mod port;
+mod runtime;
 mod secret;
 mod worker;
 
 // Modules that control the others.
+mod compat;
 mod control;
 mod hot_restart;
 mod proxy;
@@ -71,8 +75,4 @@ pub use upstream::{
     grpc_health::grpc_health,
 };
 
-pub mod access_log;
-mod compat;
-mod net;
-mod runtime;
 pub use compat::root::*;

@@ -16,11 +16,11 @@ use std::{
 use bytes::Bytes;
 use flotilla_proxy::{
     AppConfig,
+    access_log::Record,
     config::{
         CompressionConfig, ErrorPageConfig, LogConfig, LogFormat, LogTo, PathMatch, PoolConfig, PortConfig,
         Protocol, RouteConfig, TraceConfig, UpstreamProtocol,
     },
-    log::Record,
 };
 use futures_util::future::join_all;
 use tokio::{

@@ -4,8 +4,8 @@ use std::{fs, path::Path, process::Stdio, sync::Arc, time::Duration};
 
 use flotilla_proxy::{
     AppConfig, Proxy,
+    access_log::{Kind, Reason},
     config::{LogConfig, LogField, LogFormat, LogTo, Protocol},
-    log::{Kind, Reason},
 };
 use serde_json::Value;
 use tempfile::TempDir;

@@ -3,7 +3,7 @@
 
 use flotilla_proxy::{
     Address,
-    log::{Attempt, Reason, Trace},
+    access_log::{Attempt, Reason, Trace},
 };
 use opentelemetry_proto::tonic::{
     collector::trace::v1::ExportTraceServiceRequest,
