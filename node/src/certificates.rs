@@ -11,7 +11,7 @@ use flotilla_spec::{Acme, AppSpec};
 use tonic::{Code, Status};
 
 use crate::{
-    api::grpc::error::status,
+    error::status,
     host::clock,
     security::{self, teams::Visibility},
 };

@@ -15,6 +15,7 @@ pub mod config;
 
 mod telemetry;
 
+mod error;
 mod security;
 
 mod raft;

@@ -34,7 +34,6 @@ use crate::{
         last_known_good::{self, ServingState},
         wasm_modules,
     },
-    api::grpc::error::ApiError,
     balancer::{
         self, addresses,
         app_health::{AppHealthMap, evaluate_app_health},
@@ -43,6 +42,7 @@ use crate::{
     cluster::{bootstrap::BootstrapElection, join, member_update, rejoin::Rejoin},
     config::Config,
     coordinator,
+    error::ApiError,
     host::{allocator, fd_limit},
     raft::{
         consistency::{self, Destination},

@@ -75,8 +75,8 @@ pub(crate) use tokens::expiry;
 pub(crate) use users::{enrol, issue_token, list_tokens, list_users, put_user};
 
 use crate::{
-    api::grpc::error::{ApiError, status},
     config::Config,
+    error::{ApiError, status},
     host::clock,
     node::NodeContext,
     raft::replica::Replica,

@@ -27,7 +27,6 @@ mod apply;
 mod authorized;
 mod certificates;
 mod cluster;
-pub(crate) mod error;
 mod fan_out;
 mod fleet;
 mod forward;

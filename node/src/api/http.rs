@@ -46,8 +46,9 @@ use self::{
 use crate::{
     api::{
         admin::AdminListener,
-        grpc::{self, APPLY_BYTES_MAX, error::percent_decode},
+        grpc::{self, APPLY_BYTES_MAX},
     },
+    error::percent_decode,
     node::NodeContext,
     security::{AuthenticatedCaller, AuthzLayer, HttpAuthRequest, Origin},
 };

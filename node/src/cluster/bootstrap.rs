@@ -22,7 +22,7 @@ use tokio::{sync::oneshot, time::Instant};
 use tonic::{Code, Status};
 
 use crate::{
-    api::grpc::error::ApiError,
+    error::ApiError,
     node::{MembershipRequest, NodeContext},
     raft::peer,
     security::{BootstrapAdmin, BootstrapResult},

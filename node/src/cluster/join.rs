@@ -14,9 +14,10 @@ use tonic::{Code, Status};
 use tracing::{info, warn};
 
 use crate::{
-    api::{convert, grpc::error::ApiError},
+    api::convert,
     cluster::rejoin::Rejoin,
     config::Config,
+    error::ApiError,
     node::{MembershipRequest, NodeContext},
     raft::peer,
     security,

@@ -12,12 +12,12 @@ use tracing::{error, info, warn};
 use super::{INIT_TIMEOUT, Node};
 use crate::{
     agent::last_known_good::ServingState,
-    api::grpc::error::ApiError,
     cluster::{
         member_update,
         rejoin::{self, Rejoin},
     },
     config::Config,
+    error::ApiError,
     host::data_dir,
     raft::{
         consistency::{self, Action, Destination, poll},

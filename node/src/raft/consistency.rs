@@ -22,8 +22,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 use crate::{
-    api::grpc::error::ApiError,
     cluster::member_update,
+    error::ApiError,
     node::MembershipRequest,
     raft::{elections, replica::Replica},
 };

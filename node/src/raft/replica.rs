@@ -18,7 +18,6 @@ use tokio::{sync::watch, time::Instant};
 use tracing::{info, warn};
 
 use crate::{
-    api::grpc::error::ApiError,
     balancer::{
         app_health::AppHealthMap, checks::AgentCheckClients, desired::Services, envoy::XdsSubscribers,
         status::BalancerStatuses, sync::LocalSyncer,
@@ -29,6 +28,7 @@ use crate::{
         observed::{self, BalancerDrainStatus, ObservedBalancer},
         plan::WaitStatus,
     },
+    error::ApiError,
     host::clock::{self, FleetClock},
     raft::{
         consistency::{

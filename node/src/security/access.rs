@@ -21,7 +21,7 @@ use super::{
     caller::{AuthError, Caller, Clocks, ConnectionInfo},
     tokens,
 };
-use crate::api::grpc::error::status;
+use crate::error::status;
 
 /// How often the access of an open stream is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -11,7 +11,7 @@ use super::{
     preauth_limits::RateLimiter,
     roles::{self, Permission},
 };
-use crate::{api::grpc::error::ApiError, raft::replica::Replica};
+use crate::{error::ApiError, raft::replica::Replica};
 
 /// Limits the audit entries per second and client address, because each one costs a Raft log entry.
 static AUDIT_LIMITER: RateLimiter = RateLimiter::new(2);

@@ -29,7 +29,7 @@ use super::{
     tokens,
 };
 use crate::{
-    api::grpc::error::{ApiError, status},
+    error::{ApiError, status},
     host::clock,
     node::NodeContext,
     telemetry::metrics,

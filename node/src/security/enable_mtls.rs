@@ -28,8 +28,8 @@ use super::{
     users::require_mtls,
 };
 use crate::{
-    api::grpc::error::{ApiError, status},
     config::Config,
+    error::{ApiError, status},
     host::clock,
     raft::{peer, replica::Replica},
 };

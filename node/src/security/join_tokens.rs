@@ -19,8 +19,8 @@ use super::{
     users::verify_token,
 };
 use crate::{
-    api::grpc::error::{ApiError, rejected, status},
     cluster::rejoin,
+    error::{ApiError, rejected, status},
     host::clock,
     raft::replica::Replica,
 };

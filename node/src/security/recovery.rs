@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 
 use super::{DataKey, ca, data_key, identity};
 use crate::{
-    api::grpc::error::{ApiError, status},
+    error::{ApiError, status},
     host::clock,
 };
 

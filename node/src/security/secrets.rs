@@ -19,8 +19,8 @@ use crate::{
         translate::{NodeSettings, translate},
         wasm_modules::FilterModules,
     },
-    api::grpc::error::{ApiError, status},
     certificates,
+    error::{ApiError, status},
     raft::replica::Replica,
 };
 

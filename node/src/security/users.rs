@@ -19,7 +19,7 @@ use super::{
     tokens::{self, IssuerNote},
 };
 use crate::{
-    api::grpc::error::{ApiError, status},
+    error::{ApiError, status},
     host::clock,
     raft::replica::Replica,
 };

@@ -4,12 +4,10 @@ use flotilla_api::v1;
 use flotilla_raft_store::Store;
 use tonic::{Code, Status};
 
-use super::{
-    error::{ApiError, status},
-    spawn_blocking,
-};
+use super::spawn_blocking;
 use crate::{
     api::convert,
+    error::{ApiError, status},
     node::{MembershipRequest, NodeContext},
     raft::{consistency::poll, replica::Replica},
 };

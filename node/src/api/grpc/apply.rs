@@ -7,16 +7,13 @@ use flotilla_raft_store::{ApplyApp, Change, Command, Fleet, NodeId, Rejection, R
 use flotilla_spec::AppSpec;
 use tonic::Status;
 
-use super::{
-    authorized::CallerContext,
-    error::{ApiError, rejected},
-    modules,
-};
+use super::{authorized::CallerContext, modules};
 use crate::{
     agent::extensions,
     api::convert,
     certificates,
     coordinator::placement::{self, LivenessSets, PortLoads},
+    error::{ApiError, rejected},
     raft::replica::Replica,
     security::{self, teams::Scope},
 };

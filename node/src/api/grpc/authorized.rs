@@ -7,8 +7,8 @@ use flotilla_raft_store::{ApplyResult, Change, Fleet, RequestId};
 use flotilla_spec::AppName;
 use tonic::{Request, Status};
 
-use super::error::ApiError;
 use crate::{
+    error::ApiError,
     raft::replica::Replica,
     security::{
         self, Caller, Principal,

@@ -6,10 +6,11 @@ use tonic::{Request, Response, Status};
 
 use super::{
     cluster::request_id,
-    error::rejected,
     forward::{self, on_leader},
 };
-use crate::{certificates, node::NodeContext, raft::replica::Replica, security::teams::Visibility};
+use crate::{
+    certificates, error::rejected, node::NodeContext, raft::replica::Replica, security::teams::Visibility,
+};
 
 pub(super) struct Service {
     pub(super) shared: NodeContext,

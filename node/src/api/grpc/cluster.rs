@@ -18,13 +18,13 @@ use tonic::{Request, Response, Status, Streaming};
 use super::{
     alarms,
     authorized::CallerContext,
-    error::{ApiError, rejected},
     forward::{self, Leader, on_leader},
     recover, restore, spawn_blocking,
 };
 use crate::{
     api::convert,
     cluster::bootstrap::{self, BootstrapTicket, InitOutcome},
+    error::{ApiError, rejected},
     node::{MembershipRequest, NodeContext},
     raft::peer::{MESSAGE_BYTES_MAX, channel::PeerChannel},
     security::{self, BootstrapAdmin, BootstrapResult, Principal},

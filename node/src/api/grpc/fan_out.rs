@@ -13,9 +13,10 @@ use futures_util::{
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Request, Status, Streaming, transport::Channel};
 
-use super::{error::ApiError, fleet, forward};
+use super::{fleet, forward};
 use crate::{
     cluster::diagnostics,
+    error::ApiError,
     host::clock,
     node::NodeContext,
     raft::{peer::channel::PeerChannel, replica::Replica},

@@ -13,7 +13,6 @@ use super::{
     apply::{self, Placer},
     authorized::CallerContext,
     cluster::request_id,
-    error::{ApiError, rejected},
     fan_out,
     forward::{self, Leader, on_leader},
     logs, modules, names, nodes, spawn_blocking, targets, traffic,
@@ -23,6 +22,7 @@ use crate::{
     api::convert,
     balancer::validate,
     coordinator::pace,
+    error::{ApiError, rejected},
     node::NodeContext,
     security::{
         self,

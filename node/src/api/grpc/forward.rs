@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tonic::{Request, Status, transport::Channel};
 
-use super::error::ApiError;
 use crate::{
+    error::ApiError,
     raft::{peer::channel::PeerChannel, replica::Replica},
     security,
 };

@@ -11,11 +11,12 @@ use flotilla_spec::{MODULE_BYTES_MAX, MODULE_PART_BYTES_MAX, ModuleDigest, check
 use tonic::Status;
 use tracing::{info, warn};
 
-use super::{
-    authorized::CallerContext,
+use super::authorized::CallerContext;
+use crate::{
+    agent::wasm_modules,
     error::{ApiError, rejected},
+    raft::replica::Replica,
 };
-use crate::{agent::wasm_modules, raft::replica::Replica};
 
 pub(super) async fn put(
     caller: &CallerContext,

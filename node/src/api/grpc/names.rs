@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use flotilla_api::v1::{SetNodeRequest, set_node_request::Action};
 use flotilla_raft_store::{Availability, Fleet, Member, NodeId};
 
-use super::error::ApiError;
+use crate::error::ApiError;
 
 /// Maximum number of names listed in the error for an ambiguous prefix.
 const MATCHES_SHOWN_MAX: usize = 5;

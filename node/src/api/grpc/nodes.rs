@@ -8,8 +8,11 @@ use flotilla_raft_store::{
 };
 use tonic::Status;
 
-use super::{error::ApiError, names};
-use crate::raft::{elections, replica::Replica};
+use super::names;
+use crate::{
+    error::ApiError,
+    raft::{elections, replica::Replica},
+};
 
 /// Translates a `SetNodeRequest` into a change of the fleet. PURE.
 pub(super) fn change(fleet: &Fleet, request: &v1::SetNodeRequest) -> Result<(NodeId, Change), Status> {

@@ -14,10 +14,11 @@ use tokio::{
 use tonic::{Request, Response, Status, Streaming};
 use tracing::{debug, info};
 
-use super::{error::ApiError, spawn_blocking};
+use super::spawn_blocking;
 use crate::{
     api::convert,
     balancer::sync::{self, SyncError},
+    error::ApiError,
     node::NodeContext,
     raft::{peer::channel::PeerChannel, replica::Replica},
     security,
@@ -262,7 +263,7 @@ impl Peer for Service {
             // The sender retries until it sees the update in the fleet state.
             let response = replica.propose(None, Change::UpdateMember { node: from, member }).await?;
             if let Err(rejection) = response {
-                return Err(super::error::rejected(&rejection));
+                return Err(crate::error::rejected(&rejection));
             }
         }
         Ok(Response::new(v1::AnnounceReply {}))

@@ -9,9 +9,9 @@ use flotilla_api::v1;
 use flotilla_raft_store::{Fleet, NodeId};
 use tonic::Status;
 
-use super::error::ApiError;
 use crate::{
     config::Config,
+    error::ApiError,
     raft::{consistency::poll, elections::is_voter, replica::Replica},
 };
 

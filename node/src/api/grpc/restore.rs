@@ -13,14 +13,10 @@ use tonic::{Code, Status, Streaming};
 use tracing::info;
 
 use self::plan::{Clocks, Plan, RestoreIssue};
-use super::{
-    apply::Placer,
-    authorized::CallerContext,
-    error::{ApiError, status},
-    modules,
-};
+use super::{apply::Placer, authorized::CallerContext, modules};
 use crate::{
     api::convert,
+    error::{ApiError, status},
     host::clock,
     raft::replica::Replica,
     security::recovery::{self, Keyring},

@@ -8,15 +8,11 @@ use flotilla_spec::AppName;
 use tonic::{Code, Request, Response, Status};
 
 use super::{
-    authorized::CallerContext,
-    cluster::request_id,
-    error::{rejected, status},
-    fleet::app_name,
-    forward::on_leader,
-    spawn_blocking,
+    authorized::CallerContext, cluster::request_id, fleet::app_name, forward::on_leader, spawn_blocking,
 };
 use crate::{
     api::convert,
+    error::{rejected, status},
     node::NodeContext,
     security::teams::{self, Denial},
 };

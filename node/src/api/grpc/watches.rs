@@ -9,16 +9,14 @@ use futures_util::Stream;
 use tokio::sync::watch;
 use tonic::Status;
 
-use super::{
-    error::{ApiError, rejected},
-    fleet::{app_name, find_app, find_visible_app},
-};
+use super::fleet::{app_name, find_app, find_visible_app};
 use crate::{
     api::convert,
     balancer::{
         desired::{Endpoint, EndpointState, Services},
         export::{self, Export},
     },
+    error::{ApiError, rejected},
     raft::replica::Replica,
     security::teams::Visibility,
 };

@@ -9,7 +9,7 @@ use serde::Serialize;
 use tonic::{Code, Status};
 
 use super::{json::DecodeError, routes::RouteError};
-use crate::api::grpc::error::help_of;
+use crate::error::help_of;
 
 /// The body of a response with status 400 or higher.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]

@@ -15,7 +15,7 @@ use flotilla_raft_store::{
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 
 use super::decide::Difference;
-use crate::{api::grpc::error::ApiError, raft::replica::Replica};
+use crate::{error::ApiError, raft::replica::Replica};
 
 /// The highest log index that each follower has acknowledged to this leader, with the leader's vote at that time.
 #[derive(Default)]
