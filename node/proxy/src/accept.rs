@@ -1,11 +1,8 @@
 //! Everything between the listening socket and the app: accepting connections, admission control, reading the PROXY
 //! header or the ClientHello, and TLS termination.
 
-pub(crate) mod access;
-pub(crate) mod admission;
 pub(crate) mod client_hello;
 pub(crate) mod info;
 pub(crate) mod listener;
 pub(crate) mod listener_filters;
 pub(crate) mod quic;
-pub(crate) mod rate_limit;

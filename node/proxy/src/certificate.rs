@@ -13,9 +13,9 @@ use x509_parser::{
 };
 
 use crate::{
+    files::watch::strip_bom,
     secret::Secret,
     tls::{self, certificates, pem::Pem},
-    worker::file_watch::strip_bom,
 };
 
 pub use crate::compat::certificate::*;

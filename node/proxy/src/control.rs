@@ -16,10 +16,8 @@ use tokio::time::Instant;
 
 use crate::{
     accept::{
-        admission::{ConnectionLimit, SourceCounts},
         listener_filters::{AccessRules, ListenerFilters},
         quic::DatagramRouter,
-        rate_limit::RateLimiter,
     },
     certificate::store,
     config::{AppConfig, Limits, NamesPolicy, PortConfig, Protocol, TransportProtocol},
@@ -30,6 +28,10 @@ use crate::{
     group::{GroupConfig, Groups, Membership},
     hot_restart::{ClientPolicies, HandedOffPorts, SocketSource},
     http::auth::{Auth, AuthContext},
+    limit::{
+        admission::{ConnectionLimit, SourceCounts},
+        rate_limit::RateLimiter,
+    },
     metrics,
     net::{port_key::PortKey, socket::PortSockets},
     port::{HostClaim, HostClaims, ListenerState, PortBinding, SharedSettings},

@@ -19,6 +19,7 @@ mod preflight;
 mod public_keys;
 mod validate;
 mod value;
+pub(crate) mod watch;
 
 pub(crate) use preflight::preflight;
 pub use public_keys::public_keys;
@@ -152,19 +153,19 @@ pub(crate) fn list(path: &Path) -> Option<Vec<PathBuf>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::worker::file_watch::{self, FileStamp};
+    use crate::files::watch::{self, FileStamp};
 
     #[test]
     fn a_memory_directory_hides_the_disk_and_every_change_is_detected() {
         let disk = tempfile::tempdir().unwrap();
         let path = disk.path().join("users");
         std::fs::write(&path, "on disk").unwrap();
-        let read = || file_watch::read(&path).map(|content| content.reveal().clone());
+        let read = || watch::read(&path).map(|content| content.reveal().clone());
         let stamps = || [disk.path(), &path].map(|path| FileStamp::from_path(path.to_owned()));
 
         let directory = MemoryDirectory::create(disk.path()).unwrap();
         assert!(MemoryDirectory::create(disk.path()).is_none());
-        assert!(read().is_err() && !file_watch::exists(&path));
+        assert!(read().is_err() && !watch::exists(&path));
         let mut before = stamps();
         for content in ["one", "two", "two"] {
             assert_eq!(directory.write("users", content.into()), path);
@@ -174,9 +175,9 @@ mod tests {
             assert_eq!(after, stamps());
             before = after;
         }
-        assert_eq!(file_watch::list(disk.path()).unwrap(), std::slice::from_ref(&path));
+        assert_eq!(watch::list(disk.path()).unwrap(), std::slice::from_ref(&path));
         directory.remove("users");
-        assert!(!file_watch::is_file(&path) && file_watch::exists(disk.path()));
+        assert!(!watch::is_file(&path) && watch::exists(disk.path()));
         drop(directory);
         assert_eq!(read().unwrap(), b"on disk");
     }

@@ -11,7 +11,7 @@ use std::{
 use arc_swap::ArcSwapOption;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-use crate::accept::admission::{ConnectionLimit, Permit};
+use crate::limit::admission::{ConnectionLimit, Permit};
 
 /// Loopback and link-local addresses: the node itself, and cloud metadata services.
 const LOCAL: [IpNet; 5] = [

@@ -12,11 +12,12 @@ use tokio::net::TcpStream;
 
 use self::upstream_conn::UpstreamIo;
 use crate::{
-    accept::{admission::ConnectionPermit, listener_filters},
+    accept::listener_filters,
     generation::{
         session::{AdmittedConnection, CloseReason},
         state::WorkerConfig,
     },
+    limit::admission::ConnectionPermit,
     port::ListenerRef,
     tcp::{relay, socket::LazySocket},
     worker::Worker,

@@ -30,6 +30,7 @@ pub mod certificate;
 pub mod config;
 pub mod files;
 mod group;
+mod limit;
 pub mod metrics;
 mod net;
 mod port;

@@ -19,9 +19,7 @@ use std::{
 use arc_swap::{ArcSwapOption, Cache};
 
 use crate::{
-    accept::{
-        admission::ConnectionLimit, info::ConnectionInfo, listener_filters::TlsSession, quic::DatagramRouter,
-    },
+    accept::{info::ConnectionInfo, listener_filters::TlsSession, quic::DatagramRouter},
     config::TransportProtocol,
     generation::{
         heavy_hitters::HeavyHitters,
@@ -29,6 +27,7 @@ use crate::{
         state::{ActiveConfig, TrafficSplit, WorkerConfig},
     },
     http::{filter, head::Head, headers::ClientInfo, ip_host},
+    limit::admission::ConnectionLimit,
     net::port_key::PortKey,
     runtime::sweep::SweepList,
     tls::client::TlsClient,

@@ -21,7 +21,6 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     Layers,
-    accept::admission::Admission,
     access_log::{self, AccessLog, Traces, Watch},
     acme_challenge::{self, AcmeChallenges},
     certificate::store,
@@ -33,6 +32,7 @@ use crate::{
     generation::{filters::Filters, stats::GenerationStats},
     group::GroupConfig,
     http::auth::Signers,
+    limit::admission::Admission,
     metrics,
     net::{
         port_key::PortKey,

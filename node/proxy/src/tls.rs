@@ -21,8 +21,8 @@ use rustls::{
 use crate::{
     certificate::store::{Entry, Store},
     config::{TlsConfig, TlsVersion},
+    files::watch::FileStamp,
     metrics,
-    worker::file_watch::FileStamp,
 };
 
 pub(crate) mod certificates;

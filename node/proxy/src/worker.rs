@@ -27,7 +27,7 @@ use tokio::{
 
 use crate::{
     Layers,
-    accept::{admission::Admission, listener::Listeners, quic},
+    accept::{listener::Listeners, quic},
     access_log::{self, AccessLog},
     acme_challenge,
     config::{Http2Limits, PoolConfig, ProxyConfig},
@@ -40,6 +40,7 @@ use crate::{
         date::CachedDate, filter::LocalFilter, forward::RequestBuffers, head::Head, mirror::MirrorLimiter,
         parking::ParkedConnections,
     },
+    limit::admission::Admission,
     metrics::{AppMetrics, FilterMetrics, LimitMetrics, Registry, TargetMetrics},
     net::socket::PortSockets,
     port::{KnownBindings, ListenerState, LocalPort, PortBinding},
@@ -61,7 +62,6 @@ use crate::{
     worker::overload::Overload,
 };
 
-pub(crate) mod file_watch;
 pub(crate) mod overload;
 pub(crate) mod watchdog;
 

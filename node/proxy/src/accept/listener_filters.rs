@@ -10,7 +10,6 @@ use bytes::Bytes;
 use tokio::net::TcpStream;
 
 use crate::{
-    accept::{access::Networks, admission::ConnectionPermit},
     config::{PortConfig, Protocol, ProxyProtocol, TlsVersion},
     generation::{
         session::{AdmittedConnection, CloseReason, reset_on_close},
@@ -18,7 +17,8 @@ use crate::{
         state::WorkerConfig,
     },
     http::{self, headers::ClientInfo},
-    net::{proxy_protocol, stream::Stream},
+    limit::admission::ConnectionPermit,
+    net::{ip_rules::Networks, proxy_protocol, stream::Stream},
     port::{ListenerRef, LocalBinding, LocalPort},
     runtime::clock::Timer,
     tcp::{self, Preamble, socket::LazySocket},

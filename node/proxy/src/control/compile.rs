@@ -17,11 +17,7 @@ use sha2::{Digest as _, Sha256};
 use super::{PrepareError, port_keys};
 use crate::{
     Layers,
-    accept::{
-        admission::ConnectionLimit,
-        listener_filters::{AccessRules, ListenerFilters},
-        rate_limit::RateLimiter,
-    },
+    accept::listener_filters::{AccessRules, ListenerFilters},
     config::{
         AccessConfig, AppConfig, NamesPolicy, PoolConfig, Protocol, ProxyProtocol, RateKey, UpstreamProtocol,
     },
@@ -36,6 +32,7 @@ use crate::{
         error_page,
         route::{DEFAULT_POOL, PathForm, Router, is_host_pattern},
     },
+    limit::{admission::ConnectionLimit, rate_limit::RateLimiter},
     net::{address::is_unix_socket, port_key::PortKey},
     port::HostClaims,
     tls::upstream::UpstreamTransport,

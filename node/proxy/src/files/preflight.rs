@@ -5,7 +5,7 @@ use std::{io, path::Path};
 
 use crate::{
     config::{AppConfig, CertificateSource},
-    worker::file_watch::{self, DisplayPath},
+    files::watch::{self, DisplayPath},
 };
 
 /// Fails if reading a file times out. Other errors are left to the loaders, which know the file's role.
@@ -26,7 +26,7 @@ pub(crate) fn preflight(config: &AppConfig) -> Result<(), String> {
     }
     paths.sort_unstable();
     paths.dedup();
-    paths.into_iter().try_for_each(|path| match file_watch::read_raw(path) {
+    paths.into_iter().try_for_each(|path| match watch::read_raw(path) {
         Err(error) if error.kind() == io::ErrorKind::TimedOut => {
             Err(format!("{}: {error}", DisplayPath(path)))
         }

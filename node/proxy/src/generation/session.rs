@@ -6,8 +6,8 @@ use socket2::SockRef;
 use tokio::time::Instant;
 
 use crate::{
-    accept::admission::{ConnectionPermit, Permit, SourcePermit},
     generation::{state::WorkerConfig, stats::LocalStats},
+    limit::admission::{ConnectionPermit, Permit, SourcePermit},
     metrics::{AppMetrics, PortMetrics},
     runtime::clock::Expiry,
 };

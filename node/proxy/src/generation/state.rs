@@ -17,11 +17,7 @@ use std::{
 use metrics::Counter;
 
 use crate::{
-    accept::{
-        admission::ConnectionLimit,
-        listener_filters::{AccessRules, ListenerFilters},
-        rate_limit::RateLimiter,
-    },
+    accept::listener_filters::{AccessRules, ListenerFilters},
     access_log,
     config::{AppConfig, CheckKind, HashOn, MetricsDetail, PoolConfig, PortConfig, Protocol},
     control::Compiled,
@@ -39,6 +35,7 @@ use crate::{
         headers::{self, ClientInfo},
         route::Router,
     },
+    limit::{admission::ConnectionLimit, rate_limit::RateLimiter},
     metrics::{AppMetrics, AuthMetrics, PortMetrics, TlsMetrics, UdpMetrics},
     port::{HostClaims, ListenerState},
     tls::{Tls, upstream::UpstreamTransport},

@@ -5,7 +5,7 @@ use std::{borrow::Cow, sync::Arc};
 use http::StatusCode;
 
 use super::{direct_response::LocalResponse, headers::BadRequest};
-use crate::{accept::rate_limit::RateLimited, access_log::Reason, upstream::connect::ConnectError};
+use crate::{access_log::Reason, limit::rate_limit::RateLimited, upstream::connect::ConnectError};
 
 /// Why there is no upstream response to forward.
 pub(crate) enum ProxyError {

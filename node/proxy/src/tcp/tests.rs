@@ -10,7 +10,7 @@ use tokio::{
 
 use super::*;
 use crate::{
-    accept::admission::Admission,
+    limit::admission::Admission,
     runtime::clock::TICK,
     upstream::balance::Strategies,
     worker::{HandshakeLimits, RequestCounts, Worker, WorkerShared, overload::Overload},

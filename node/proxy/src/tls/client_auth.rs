@@ -17,8 +17,8 @@ use x509_parser::{prelude::FromDer as _, revocation_list::CertificateRevocationL
 use super::{client_verifier, files, pem::Pem};
 use crate::{
     config::{ClientAuth, TlsConfig},
+    files::watch::{self, DisplayPath},
     secret::Secret,
-    worker::file_watch::{self, DisplayPath},
 };
 
 /// The rules for client certificates on one port.
@@ -104,9 +104,7 @@ pub(crate) fn validate_crls(path: &Path) -> Result<(), String> {
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, String> {
-    file_watch::read_raw(path)
-        .map(file_watch::strip_bom)
-        .map_err(|error| format!("{}: {error}", DisplayPath(path)))
+    watch::read_raw(path).map(watch::strip_bom).map_err(|error| format!("{}: {error}", DisplayPath(path)))
 }
 
 /// Parses one CRL in DER, or any number in PEM. Sorts them newest first, because the verifier uses the first CRL of

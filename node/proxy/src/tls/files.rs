@@ -8,8 +8,8 @@ use std::{
 use crate::{
     certificate::store::Entry,
     config::{CertificateSource, TlsConfig},
+    files::watch::{self, FileStamp},
     tls::pem::Pem,
-    worker::file_watch::{self, FileStamp},
 };
 
 /// Maximum number of certificates in one directory.
@@ -34,7 +34,7 @@ pub(super) enum CertificateLocation {
 /// Returns the raw content of the file with the private key of the first certificate.
 pub(crate) fn first_key(config: &TlsConfig) -> Option<Vec<u8>> {
     match find(config).ok()?.into_iter().next()? {
-        CertificateLocation::Files { chain, key, .. } => file_watch::read_raw(&key.unwrap_or(chain)).ok(),
+        CertificateLocation::Files { chain, key, .. } => watch::read_raw(&key.unwrap_or(chain)).ok(),
         CertificateLocation::Stored(_) => None,
     }
 }
@@ -45,7 +45,7 @@ pub(super) fn find(config: &TlsConfig) -> Result<Vec<CertificateLocation>, Strin
     let mut found = Vec::new();
     for source in &config.certificates {
         match source {
-            CertificateSource::Directory(directory) if !is_only && !file_watch::exists(directory) => {}
+            CertificateSource::Directory(directory) if !is_only && !watch::exists(directory) => {}
             source => found.extend(find_in_source(source)?),
         }
     }
@@ -100,7 +100,7 @@ fn find_in_source(source: &CertificateSource) -> Result<Vec<CertificateLocation>
 fn find_named(directory: &Path, name: &str) -> Result<CertificateLocation, String> {
     let in_directory = |name: &str| {
         let mut paths = EXTENSIONS.iter().map(|extension| directory.join(format!("{name}.{extension}")));
-        paths.find(|path| file_watch::is_file(path)).map(|chain| (name.to_owned(), chain))
+        paths.find(|path| watch::is_file(path)).map(|chain| (name.to_owned(), chain))
     };
     let Some((name, chain)) = in_directory(name).or_else(|| in_directory(strip_extension(name)?)) else {
         let name = strip_extension(name).unwrap_or(name);
@@ -109,7 +109,7 @@ fn find_named(directory: &Path, name: &str) -> Result<CertificateLocation, Strin
             directory.display()
         ));
     };
-    let key = Some(directory.join(format!("{name}.key"))).filter(|path| file_watch::is_file(path));
+    let key = Some(directory.join(format!("{name}.key"))).filter(|path| watch::is_file(path));
     Ok(CertificateLocation::Files { name, chain, key })
 }
 
@@ -123,7 +123,7 @@ pub(super) fn ca_path(path: &Path) -> PathBuf {
     let stripped = path.with_extension("");
     let has_double_extension =
         stripped.extension().is_some_and(|extension| EXTENSIONS.iter().any(|known| extension == *known));
-    if has_double_extension && !file_watch::exists(path) && file_watch::is_file(&stripped) {
+    if has_double_extension && !watch::exists(path) && watch::is_file(&stripped) {
         stripped
     } else {
         path.to_owned()
@@ -134,14 +134,12 @@ pub(super) fn ca_path(path: &Path) -> PathBuf {
 fn list_names(directory: &Path) -> Result<Vec<String>, String> {
     let with_path = |error| format!("{}: {error}", directory.display());
     let mut names = Vec::new();
-    for path in file_watch::list(directory).map_err(with_path)? {
+    for path in watch::list(directory).map_err(with_path)? {
         let is_chain =
             path.extension().is_some_and(|extension| EXTENSIONS.iter().any(|known| extension == *known));
         // The directory may also hold certificates without a key, such as those of CAs.
-        let has_key = || {
-            file_watch::is_file(&path.with_extension("key"))
-                || Pem::read(&path).is_ok_and(|pem| pem.has_key())
-        };
+        let has_key =
+            || watch::is_file(&path.with_extension("key")) || Pem::read(&path).is_ok_and(|pem| pem.has_key());
         if let (true, Some(name)) = (is_chain && has_key(), path.file_stem()) {
             names.push(name.to_string_lossy().into_owned());
         }

@@ -14,8 +14,8 @@ use memchr::memmem::{find, find_iter};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::{
+    files::watch::{self, DisplayPath},
     secret::Secret,
-    worker::file_watch::{self, DisplayPath},
 };
 
 const BEGIN: &[u8] = b"-----BEGIN ";
@@ -79,7 +79,7 @@ impl fmt::Display for ParseError {
 
 impl Pem<'_> {
     pub(crate) fn read(path: &Path) -> Result<Pem<'_>, String> {
-        Pem::parse(path, &file_watch::read(path)?)
+        Pem::parse(path, &watch::read(path)?)
     }
 
     /// Parses the content of a file. `path` is only used in error messages.

@@ -18,9 +18,9 @@ use super::{
 };
 use crate::{
     config::{CertificateSource, PoolConfig, TlsConfig, UpstreamProtocol, UpstreamTls},
+    files::watch::{ChangeDetector, FileStamp},
     metrics,
     net::address,
-    worker::file_watch::{ChangeDetector, FileStamp},
 };
 
 /// How to connect to the endpoints of a pool: with or without TLS, and with which HTTP version.

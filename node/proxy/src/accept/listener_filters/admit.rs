@@ -7,10 +7,6 @@ use std::{
 };
 
 use crate::{
-    accept::{
-        access::IpAccessList,
-        admission::{ConnectionPermit, LimitReached, SourceCounts},
-    },
     config::{AppConfig, Protocol},
     generation::{
         session::{AdmittedConnection, reset_on_close},
@@ -18,6 +14,8 @@ use crate::{
     },
     group::GroupFull,
     http,
+    limit::admission::{ConnectionPermit, LimitReached, SourceCounts},
+    net::ip_rules::IpAccessList,
     port::LocalBinding,
     worker::Worker,
 };

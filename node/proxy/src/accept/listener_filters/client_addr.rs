@@ -8,9 +8,9 @@ use tokio::{io::Interest, net::TcpStream};
 
 use super::{DownstreamInfo, RejectReason};
 use crate::{
-    accept::admission::ConnectionPermit,
     config::ProxyProtocol,
     generation::state::WorkerConfig,
+    limit::admission::ConnectionPermit,
     net::proxy_protocol::{self, Header, ParseError, ParseOutcome},
     runtime::clock::{Expiry, Timer},
     worker::Worker,

@@ -13,15 +13,13 @@ use super::{
     hello,
 };
 use crate::{
-    accept::{
-        admission::ConnectionPermit,
-        client_hello::{self, PeekResult},
-    },
+    accept::client_hello::{self, PeekResult},
     config::{Protocol, TlsVersion},
     generation::{
         session::{AdmittedConnection, CloseReason},
         state::WorkerConfig,
     },
+    limit::admission::ConnectionPermit,
     metrics::TlsMetrics,
     net::stream::Stream,
     port::{LocalBinding, LocalPort, ServerName},

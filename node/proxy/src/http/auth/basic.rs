@@ -19,8 +19,8 @@ use tokio::{sync::Semaphore, time::Instant};
 
 use crate::{
     config::BasicConfig,
+    files::watch::{self, ChangeDetector, DisplayPath, FileStamp},
     secret::Secret,
-    worker::file_watch::{self, ChangeDetector, DisplayPath, FileStamp},
 };
 
 /// How many hashes are computed at the same time.
@@ -158,7 +158,7 @@ impl Users {
     fn read(config: &BasicConfig) -> Result<Users, String> {
         let mut hashes: BTreeMap<String, Hash> = BTreeMap::new();
         if let Some(path) = &config.file {
-            let content = file_watch::read(path)?;
+            let content = watch::read(path)?;
             let in_file = |reason: String| format!("{}{reason}", DisplayPath(path));
             let lines = parse_htpasswd(content.reveal()).map_err(in_file)?;
             for (line, name, hash) in lines {

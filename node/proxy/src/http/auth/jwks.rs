@@ -27,9 +27,9 @@ use tokio_rustls::TlsConnector;
 use super::jwt::KeySet;
 use crate::{
     config::JwtConfig,
+    files::watch::{self, ChangeDetector, DisplayPath, FileStamp},
     group::Membership,
     tls::upstream::{client_config_for, watched_ca_path},
-    worker::file_watch::{self, ChangeDetector, DisplayPath, FileStamp},
 };
 
 /// Total timeout of one fetch.
@@ -150,7 +150,7 @@ impl JwksSource {
                 fetched.await.map_err(|_| format!("no response within {FETCH_TIMEOUT:?}"))??
             }
         };
-        Ok((KeySet::parse(&file_watch::strip_bom(bytes.into()))?, age))
+        Ok((KeySet::parse(&watch::strip_bom(bytes.into()))?, age))
     }
 }
 
@@ -160,7 +160,7 @@ pub(crate) fn validate_key_set(path: &Path) -> Result<(), String> {
 }
 
 fn read_key_set(path: &Path) -> Result<KeySet, String> {
-    KeySet::parse(file_watch::read(path)?.reveal()).map_err(|error| format!("{}: {error}", DisplayPath(path)))
+    KeySet::parse(watch::read(path)?.reveal()).map_err(|error| format!("{}: {error}", DisplayPath(path)))
 }
 
 impl JwksCache {

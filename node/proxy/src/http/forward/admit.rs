@@ -6,7 +6,6 @@ use http::Method;
 
 use super::{Exchange, RequestBuffers};
 use crate::{
-    accept::rate_limit,
     access_log::RecordBuilder,
     config::{HashOn, RateKey},
     generation::state::WorkerConfig,
@@ -24,6 +23,7 @@ use crate::{
         route::{PathConsumers, RouteDestination, RouteRequest, SafePath, Split},
         upstream::ConnectionOwner,
     },
+    limit::rate_limit,
     tls::client::Identity,
     upstream::hash_key,
 };

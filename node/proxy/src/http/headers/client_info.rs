@@ -7,9 +7,9 @@ use std::{
 
 use super::{super::head::Head, forwarded};
 use crate::{
-    accept::access::Networks,
     config::TlsVersion,
     generation::split::{AddressKind, SplitKey},
+    net::ip_rules::Networks,
 };
 
 /// A client's address and scheme, preformatted for headers. Built once per connection, and per request only if the peer

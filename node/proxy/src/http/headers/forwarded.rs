@@ -11,7 +11,7 @@ use super::{
     client_info::ClientInfo,
     is_host,
 };
-use crate::accept::access::Networks;
+use crate::net::ip_rules::Networks;
 
 /// The client of a request, according to the forwarding headers from a trusted proxy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
