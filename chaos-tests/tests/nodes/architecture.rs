@@ -32,7 +32,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 10] = [
     ),
 ];
 
-fn root() -> PathBuf {
+pub(crate) fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
 }
 
@@ -63,7 +63,7 @@ fn imports() -> BTreeMap<String, BTreeSet<String>> {
     packages.iter().map(|package| (name(package), imports(package))).collect()
 }
 
-fn sources(directory: &Path) -> Vec<(PathBuf, String)> {
+pub(crate) fn sources(directory: &Path) -> Vec<(PathBuf, String)> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();

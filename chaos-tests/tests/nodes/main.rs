@@ -29,6 +29,7 @@ mod full_disk;
 mod http_api;
 mod https;
 mod keys;
+mod layers;
 mod leader_loss;
 mod load_balancer_configs;
 mod logs;
