@@ -11,6 +11,11 @@ use tonic::{Code, Status};
 
 use crate::security::teams::Denial;
 
+/// A protobuf message with a missing required field or an invalid value.
+#[derive(Debug, thiserror::Error)]
+#[error("malformed message: {0}")]
+pub(crate) struct MalformedMessage(pub(crate) String);
+
 /// An API error other than a `Rejection` from `Fleet::apply`.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ApiError {
@@ -37,7 +42,7 @@ pub(crate) enum ApiError {
     #[error("{0}")]
     InvalidBalancer(String),
     #[error("{0}")]
-    Malformed(#[from] crate::api::convert::MalformedMessage),
+    Malformed(#[from] MalformedMessage),
     #[error(transparent)]
     TooNew(#[from] TooNew),
     #[error("this message is for another node: {0}")]

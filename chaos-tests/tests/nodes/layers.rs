@@ -27,7 +27,6 @@ fn the_node_is_layered() {
         &[
             ("config", "agent balancer security telemetry"),
             ("telemetry", "balancer certificates node raft"),
-            ("error", "api"),
             ("security", "agent certificates cluster node raft"),
             ("raft", "api balancer cluster coordinator node"),
             ("cluster", "api certificates coordinator node"),

@@ -29,10 +29,7 @@ pub(crate) use status::*;
 pub(crate) use target::*;
 pub(crate) use team::*;
 
-/// A protobuf message with a missing required field or an invalid value.
-#[derive(Debug, thiserror::Error)]
-#[error("malformed message: {0}")]
-pub(crate) struct MalformedMessage(pub(crate) String);
+use crate::error::MalformedMessage;
 
 pub(crate) fn required<T>(field: Option<T>, name: &'static str) -> Result<T, MalformedMessage> {
     field.ok_or_else(|| MalformedMessage(format!("{name} is missing")))

@@ -40,7 +40,7 @@ fn validate_override(
         Action::Undrain => TargetOverride::Undrain,
         Action::Weigh => TargetOverride::Weigh(*weight),
         Action::Unspecified => {
-            return Err(ApiError::from(convert::MalformedMessage("no action".to_owned())).into());
+            return Err(ApiError::from(crate::error::MalformedMessage("no action".to_owned())).into());
         }
     };
     let name = &app.spec.name;
