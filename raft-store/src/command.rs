@@ -388,6 +388,8 @@ pub enum Rejection {
     #[error("term {proposed} is over: term {current} is in control")]
     StaleTerm { proposed: u64, current: u64 },
     /// The state changed after the command was planned, so its preconditions no longer hold.
+    ///
+    /// The text of `why` is stored with the reply, so a replayed log must produce the same text in every version.
     #[error("stale: {why}")]
     Stale { why: String },
     /// The client has already sent a request with a higher sequence number.

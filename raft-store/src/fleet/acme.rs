@@ -128,7 +128,7 @@ impl Fleet {
                 let existing =
                     self.orders.get(host).map(|existing| Order::clone(existing)).unwrap_or_default();
                 if existing.open.is_some() {
-                    return Err(stale(&format!("an order for {host} is already in progress")));
+                    return Err(stale(&format!("a certificate for {host} is ordered already")));
                 }
                 self.orders.insert(host.clone(), Arc::new(Order { open: Some(order.clone()), ..existing }));
             }

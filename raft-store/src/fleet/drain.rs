@@ -135,9 +135,9 @@ impl Fleet {
         reason: &str,
     ) -> Result<(), Rejection> {
         let current = self.member(node)?;
-        let Some(drain) = current.drain else { return Err(stale("the node is not draining")) };
+        let Some(drain) = current.drain else { return Err(stale("the node does not drain")) };
         if drain.phase.is_over() || phase <= drain.phase {
-            return Err(stale("the drain has already ended or reached that phase"));
+            return Err(stale("the drain is that far already"));
         }
         let suffix = if reason.is_empty() { String::new() } else { format!(": {reason}") };
         let message = format!("node {}: {phase}{suffix}", current.name);

@@ -34,8 +34,8 @@ impl Fleet {
         let name = self.member(node)?.name.clone();
         let recorded = self.absences.get(&node).copied();
         let message = match (recorded, presence) {
-            (None, Presence::Up) => return Err(stale("the node is already up")),
-            (Some(_), Presence::Down | Presence::Stopped) => return Err(stale("the node is already down")),
+            (None, Presence::Up) => return Err(stale("the node is not away")),
+            (Some(_), Presence::Down | Presence::Stopped) => return Err(stale("the node is away already")),
             (None, Presence::Down | Presence::Stopped) => {
                 let planned = presence == Presence::Stopped;
                 self.absences.insert(node, Absence { since: at.time, planned });

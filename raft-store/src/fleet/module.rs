@@ -109,21 +109,21 @@ impl Fleet {
             }
             ModuleChange::Hold => match self.modules.get_mut(&digest) {
                 Some(module) => Arc::make_mut(module).since = at.time,
-                None => return Err(stale("the module no longer exists")),
+                None => return Err(stale("the module is gone")),
             },
             ModuleChange::Discard { begun } => {
                 let module = self.module_mut(digest, *begun)?;
                 if module.is_whole || module.stored() != module.size {
-                    return Err(stale("the module is incomplete or already verified"));
+                    return Err(stale("the module is not known to be damaged"));
                 }
                 self.modules.remove(&digest);
             }
             ModuleChange::Forget { begun } => {
                 if !is_past_retention(self.module_mut(digest, *begun)?, at.time) {
-                    return Err(stale("the module was requested recently"));
+                    return Err(stale("somebody has asked for the module"));
                 }
                 if self.referenced_modules().contains(&digest) {
-                    return Err(stale("the module is used by an app"));
+                    return Err(stale("an app has the module"));
                 }
                 self.modules.remove(&digest);
             }
@@ -140,7 +140,7 @@ impl Fleet {
     ) -> Result<(), Rejection> {
         let max_part_size = size.min(MODULE_PART_BYTES_MAX as u64);
         if part.size == 0 || part.size > max_part_size || size > MODULE_BYTES_MAX as u64 {
-            return Err(stale("the module part is empty or too large"));
+            return Err(stale("a part of a module is empty or too large"));
         }
         // A client that declared the wrong size must not prevent others from uploading the module.
         let is_started = |module: &Arc<Module>| module.is_whole || module.size == size;
@@ -148,13 +148,13 @@ impl Fleet {
             self.begin_module(at, digest, size)?;
         }
         let module =
-            self.modules.get_mut(&digest).ok_or_else(|| stale("the module upload has not started"))?;
+            self.modules.get_mut(&digest).ok_or_else(|| stale("the module has not begun"))?;
         let stored = module.stored();
         if module.size != size {
-            return Err(stale("the module has a different size"));
+            return Err(stale("the module has another size"));
         }
         if offset > stored || offset == stored && stored + part.size > size {
-            return Err(stale("the part leaves a gap or extends past the end of the module"));
+            return Err(stale("the module is shorter"));
         }
         let module = Arc::make_mut(module);
         module.since = at.time;

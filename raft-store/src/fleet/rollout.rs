@@ -194,11 +194,11 @@ impl Fleet {
             let step =
                 rollout.steps.get_mut(node).ok_or_else(|| stale("the node is not part of the rollout"))?;
             if to.share().is_some_and(|percent| !(1..=100).contains(&percent)) {
-                return Err(stale("the traffic share must be 1 to 100 percent"));
+                return Err(stale("a share is 1 to 100 percent"));
             }
             let is_forward = to.rank() > step.rank();
             if !is_forward && !step.restarts_bake(to) {
-                return Err(stale("the node has already reached that step"));
+                return Err(stale("the node is that far already"));
             }
             if is_forward {
                 rollout.progressed = rollout.progressed.max(at.time);
@@ -530,7 +530,7 @@ impl Fleet {
         let rollout = self.rollouts.get(&(app.clone(), generation));
         let rollout = rollout.ok_or_else(|| stale("there is no such rollout"))?;
         if rollout.state != state {
-            return Err(stale("the state of the rollout has changed"));
+            return Err(stale("the rollout is in another state by now"));
         }
         Ok(rollout)
     }

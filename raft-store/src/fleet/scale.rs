@@ -91,16 +91,16 @@ impl Fleet {
     ) -> Result<(), Rejection> {
         let record = self.live_app(app)?;
         if record.spec.placement.autoscale.is_none() {
-            return Err(stale("autoscaling is not enabled for the app"));
+            return Err(stale("the app does not scale by itself"));
         }
         let before = record.scale;
         if before.is_some_and(|scale| scale.by == ScaledBy::User) {
-            return Err(stale("the app was scaled manually"));
+            return Err(stale("the app was scaled by hand"));
         }
         let replicas = Replicas::Count(replicas);
         let count_changed = before.is_none_or(|scale| scale.replicas != replicas);
         if !count_changed && before.is_some_and(|scale| scale.short == short) {
-            return Err(stale("the app already has that many replicas"));
+            return Err(stale("the app has that many replicas already"));
         }
         let since = before.filter(|_| !count_changed).map_or(at.time, |scale| scale.since);
         self.set_scale(app, Some(Scale { replicas, by: ScaledBy::Autoscaler, since, short }));

@@ -199,7 +199,7 @@ fn the_newest_generation_gets_its_share_of_traffic_and_the_oldest_the_rest() {
     let less = vec![(N1, shifting(5))];
     scenario.assert_rejects(
         Change::Coordinate { term: 1, transition: advance(new, less) },
-        "stale: the node has already reached that step",
+        "stale: the node is that far already",
     );
     scenario.set_step(new, &[N1], &shifting(50));
     assert_eq!(share(&scenario), split(new, 50, old));
@@ -230,7 +230,7 @@ fn a_user_can_pause_resume_promote_and_abort_a_rollout() {
     assert_eq!(scenario.state(new).0, RolloutState::Paused);
     let ready = advance(new, vec![(N1, Step::Done)]);
     let by_leader = Change::Coordinate { term: 1, transition: ready };
-    scenario.assert_rejects(by_leader, "stale: the state of the rollout has changed");
+    scenario.assert_rejects(by_leader, "stale: the rollout is in another state by now");
     assert_eq!(scenario.traffic(N1), Some(new), "shifted traffic stays on the new generation");
     let same = app_change(APP, &[81], &[N1, N2]);
     let Reply::Apps { apps } = scenario.apply(same) else { panic!("expected Reply::Apps") };
@@ -699,7 +699,7 @@ fn only_the_leader_of_the_current_term_advances_rollouts() {
     scenario.assert_rejects(by(1), "term 1 is over: term 3 is in control");
     scenario.assert_rejects(by(4), "term 4 is over: term 3 is in control");
     scenario.apply(by(3));
-    scenario.assert_rejects(by(3), "stale: the node has already reached that step");
+    scenario.assert_rejects(by(3), "stale: the node is that far already");
     scenario.assert_rejects(
         Change::TakeControl { term: 2, node: N1, day_offset: WallClockOffset::default() },
         "term 2 is over: term 3 is in control",
@@ -997,7 +997,7 @@ fn a_drain_advances_phase_by_phase_until_it_is_cancelled() {
 
     scenario.coordinate(advance(DrainPhase::Quiet));
     let back = Change::Coordinate { term: 1, transition: advance(DrainPhase::Quiet) };
-    scenario.assert_rejects(back, "stale: the drain has already ended or reached that phase");
+    scenario.assert_rejects(back, "stale: the drain is that far already");
     // A repeated drain request updates the options and keeps the phase.
     scenario.apply(drain(N2, 900, true, false));
     assert_eq!(drain_of(&scenario), Some((DrainPhase::Quiet, true)));
@@ -1008,12 +1008,12 @@ fn a_drain_advances_phase_by_phase_until_it_is_cancelled() {
     scenario.coordinate(advance(DrainPhase::Empty));
     assert!(scenario.fleet.members[&N2].is_releasing_apps());
     let cut = Change::Coordinate { term: 1, transition: advance(DrainPhase::Cut) };
-    scenario.assert_rejects(cut, "stale: the drain has already ended or reached that phase");
+    scenario.assert_rejects(cut, "stale: the drain is that far already");
 
     scenario.apply(set_availability(N2, Availability::Active));
     assert_eq!(drain_of(&scenario), None);
     let late = Change::Coordinate { term: 1, transition: advance(DrainPhase::Cut) };
-    scenario.assert_rejects(late, "stale: the node is not draining");
+    scenario.assert_rejects(late, "stale: the node does not drain");
     let events: Vec<_> =
         scenario.fleet.events.iter().rev().take(6).map(|event| event.message.as_str()).collect();
     let expected = [
@@ -1038,17 +1038,17 @@ fn an_outage_is_recorded_once_and_a_planned_stop_not_at_all() {
             transition: Transition::TellPresence { node: N2, presence, why: reason },
         }
     };
-    scenario.assert_rejects(report(Up), "stale: the node is already up");
+    scenario.assert_rejects(report(Up), "stale: the node is not away");
     scenario.apply(report(Down));
-    scenario.assert_rejects(report(Down), "stale: the node is already down");
-    scenario.assert_rejects(report(Stopped), "stale: the node is already down");
+    scenario.assert_rejects(report(Down), "stale: the node is away already");
+    scenario.assert_rejects(report(Stopped), "stale: the node is away already");
     scenario.apply(report(Up));
     let before = scenario.fleet.events.len();
     let events: Vec<_> =
         scenario.fleet.events.iter().rev().take(2).map(|event| event.message.as_str()).collect();
     assert_eq!(events, ["node n2 is up again after 0 s", "node n2 is down: it has not reported for 3 s"]);
     scenario.apply(report(Stopped));
-    scenario.assert_rejects(report(Down), "stale: the node is already down");
+    scenario.assert_rejects(report(Down), "stale: the node is away already");
     scenario.apply(report(Up));
     assert_eq!(scenario.fleet.events.len(), before);
 
@@ -1117,14 +1117,14 @@ fn manual_scaling_overrides_the_autoscaler_until_it_is_cleared() {
     scenario.coordinate(scale(3));
     assert_eq!(replicas(&scenario), 3);
     let again = Change::Coordinate { term: 1, transition: scale(3) };
-    scenario.assert_rejects(again, "stale: the app already has that many replicas");
+    scenario.assert_rejects(again, "stale: the app has that many replicas already");
     scenario.coordinate(scale(9));
     assert_eq!(replicas(&scenario), 4, "the current bounds clamp an earlier decision");
 
     scenario.apply(manual(Some(Replicas::Count(1))));
     assert_eq!(replicas(&scenario), 1);
     let overruled = Change::Coordinate { term: 1, transition: scale(3) };
-    scenario.assert_rejects(overruled, "stale: the app was scaled manually");
+    scenario.assert_rejects(overruled, "stale: the app was scaled by hand");
     scenario.apply(manual(Some(Replicas::All)));
     assert_eq!(replicas(&scenario), 0);
     scenario.apply(manual(Some(Replicas::Count(3))));
@@ -1338,7 +1338,7 @@ fn no_app_is_accepted_without_all_of_its_modules() {
     scenario.apply(part(7, 4, 0, "ab"));
     scenario.assert_rejects(
         part(7, 4, 3, "d"),
-        "stale: the part leaves a gap or extends past the end of the module",
+        "stale: the module is shorter",
     );
     scenario.assert_rejects(
         module(7, ModuleChange::Complete { begun }),
@@ -1373,7 +1373,7 @@ fn a_corrupt_module_or_one_with_the_wrong_size_can_be_uploaded_again() {
     assert!(scenario.fleet.modules.is_empty());
     scenario.apply(part(7, 2, 0, "ab"));
     scenario.apply(module(7, ModuleChange::Complete { begun: scenario.index }));
-    let error = "stale: the module is incomplete or already verified";
+    let error = "stale: the module is not known to be damaged";
     scenario.assert_rejects(module(7, ModuleChange::Discard { begun: scenario.index - 1 }), error);
 }
 
@@ -1403,7 +1403,7 @@ fn a_module_is_deleted_when_no_version_references_it_and_no_client_holds_it() {
     // A client holds the module just before the leader's deletion is applied.
     scenario.apply_at(2 * hour, module(8, ModuleChange::Hold));
     let rejection = scenario.try_apply(unreferenced[0].clone()).unwrap_err();
-    assert_eq!(rejection.to_string(), "stale: the module was requested recently");
+    assert_eq!(rejection.to_string(), "stale: somebody has asked for the module");
     scenario.apply_at(3 * hour, unreferenced[0].clone());
     assert_eq!(scenario.fleet.modules.len(), 1);
 
