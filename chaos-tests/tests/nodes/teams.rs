@@ -64,7 +64,7 @@ async fn a_member_changes_and_sees_only_what_belongs_to_the_team() {
         .assert_exit(0);
     admin(&fleet, "cluster user add eve --role deployer --team shpo")
         .await
-        .assert_contains("there is no team shpo");
+        .assert_contains("team shpo does not exist");
     let ann = User::add(&fleet, "ann", "--role deployer --team shop", follower).await;
     admin(&fleet, "cluster user add ann --role deployer")
         .await

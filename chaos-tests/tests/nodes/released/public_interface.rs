@@ -153,7 +153,8 @@ fn every_spec_field_added_since_0_1_is_marked_with_its_version() {
     let released = read_fixture("0.1/surface.txt");
     let released: BTreeSet<&str> = released.lines().collect();
     let is_marked = |field: &str| {
-        let path = field.trim_start_matches("spec app.");
+        // `responses` is an alias, which the log never contains.
+        let path = field.trim_start_matches("spec app.").replace("listen.responses", "listen.answers");
         FIELDS.iter().any(|(marked, _, _)| path == *marked || path.starts_with(&format!("{marked}.")))
     };
     let unmarked: Vec<String> = spec_fields()
