@@ -74,7 +74,7 @@ async fn fetch_names(client: &Client, kind: NameKind) -> Vec<String> {
 }
 
 /// Determines what kind of name the last word is. Relies on all subcommands using the same argument id for the same
-/// kind. PURE.
+/// kind. Performs no I/O.
 fn name_kind_at_cursor(root: &Command, words: &[String]) -> Option<NameKind> {
     let (last, before) = words.split_last()?;
     let mut command = root;

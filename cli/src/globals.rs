@@ -99,7 +99,7 @@ impl RawGlobalArgs {
     }
 }
 
-/// Resolves a comma-separated list of context names, or `all`, to clusters. Also returns the first unknown name. PURE.
+/// Resolves a comma-separated list of context names, or `all`, to clusters. Also returns the first unknown name. Performs no I/O.
 fn resolve_regions(names: &str, contexts: Contexts) -> (Vec<(String, Vec<String>)>, Option<String>) {
     let known =
         contexts.all.into_iter().map(|(name, context)| (name, normalize_addresses(&context.addresses)));

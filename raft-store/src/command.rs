@@ -261,7 +261,7 @@ pub enum Transition {
     Forget { node: NodeId, app: AppName, generation: GenerationId },
     /// Places the serving generation on an additional node, or again on a node that is draining or removing it.
     Place { app: AppName, generation: GenerationId, node: NodeId },
-    /// Like `Place`, during an unfinished rollout. `generation` is the stable one, from which the rollout started.
+    /// Assigns an app to a node during an unfinished rollout, with the stable generation from which the rollout started.
     PlaceStable { app: AppName, generation: GenerationId, node: NodeId },
     /// Adds a node to the unfinished rollout to `generation`. The node prepares it, and shifts traffic when the rollout
     /// reaches it.

@@ -1,4 +1,4 @@
-//! Compatibility with older members: which parts of the log format each version supports. PURE.
+//! Compatibility with older members: which parts of the log format each version supports. Performs no I/O.
 //!
 //! A node stops at a command, value or spec field that it does not support (see `codec`), so the leader writes none of
 //! these until every member supports them. Support is derived from the binary version in the member's record, which

@@ -1,4 +1,4 @@
-//! The rules of `flotilla check`: evaluates the health of a fleet from its nodes' diagnostics. PURE.
+//! The rules of `flotilla check`: evaluates the health of a fleet from its nodes' diagnostics. Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Computes traffic statistics from two samples of a fleet's counters. PURE.
+//! Computes traffic statistics from two samples of a fleet's counters. Performs no I/O.
 
 use std::collections::BTreeMap;
 

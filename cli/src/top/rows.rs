@@ -1,4 +1,4 @@
-//! Builds the table rows of `flotilla top`. PURE.
+//! Builds the table rows of `flotilla top`. Performs no I/O.
 
 use flotilla_api::v1::{App, Target};
 use serde_json::{Value, json};

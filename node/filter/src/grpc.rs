@@ -1,4 +1,4 @@
-//! Maps unary gRPC calls to HTTP calls, and local responses to gRPC responses ("gRPC over HTTP2"). PURE.
+//! Maps unary gRPC calls to HTTP calls, and local responses to gRPC responses ("gRPC over HTTP2"). Performs no I/O.
 
 use std::time::Duration;
 

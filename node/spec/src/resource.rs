@@ -1,4 +1,4 @@
-//! Lists all external resources that a spec refers to, so that access to them can be authorized. PURE.
+//! Lists all external resources that a spec refers to, so that access to them can be authorized. Performs no I/O.
 //!
 //! Every spec type is destructured without `..` or a `_` arm, so a new field or variant does not compile until it is
 //! classified here.

@@ -1,4 +1,4 @@
-//! Warnings about settings that are valid but risky. PURE.
+//! Warnings about settings that are valid but risky. Performs no I/O.
 
 use crate::{AppSpec, ClientAuth, Listen, Protocol, RedirectHttps, Tls, UpstreamTls};
 

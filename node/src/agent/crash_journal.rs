@@ -222,7 +222,7 @@ impl Drop for CrashJournal {
 }
 
 /// Returns why a crashed generation may not be retried now; `None` if it may. `rollout` is the state of its rollout, or
-/// `None` if that has been pruned; `uptime` is how long this process has been running. PURE.
+/// `None` if that has been pruned; `uptime` is how long this process has been running. Performs no I/O.
 pub(crate) fn rejection_reason(
     crashes: u32,
     rollout: Option<RolloutState>,

@@ -1,4 +1,4 @@
-//! How this node handles client connections while it is draining. PURE except for `apply`.
+//! How this node handles client connections while it is draining. Pure except for `apply`.
 
 use std::time::Duration;
 

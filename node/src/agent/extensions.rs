@@ -63,7 +63,7 @@ fn source(name: &str) -> String {
     format!("source of targets `{name}`")
 }
 
-/// Returns the extensions that a node needs to serve an app, excluding the built-in ones. PURE.
+/// Returns the extensions that a node needs to serve an app, excluding the built-in ones. Performs no I/O.
 pub(crate) fn required_by(spec: &AppSpec) -> Vec<String> {
     let custom_strategy = match &spec.balance.policy {
         Policy::Custom(name) => Some(strategy(name)),

@@ -53,7 +53,7 @@ impl ServingState {
     }
 }
 
-/// Whether the state that the node `identity` has applied replaces the state that is being served. PURE.
+/// Whether the state that the node `identity` has applied replaces the state that is being served. Performs no I/O.
 fn supersedes(served: &LastKnownGood, identity: &Identity, applied: &Fleet) -> bool {
     // The log is replayed entry by entry. After a change of node id, its indexes may belong to a different history, so
     // it counts as current from the entry that admitted the node.

@@ -1,4 +1,4 @@
-//! Plans a node's next actions and builds its reports. PURE: desired and running state in, actions and reports out.
+//! Plans a node's next actions and builds its reports. Pure: desired and running state in, actions and reports out.
 //!
 //! Applying a plan twice changes nothing. A node that boots with nothing running prepares and serves in one step:
 //! generations that served before the restart serve again, without waiting for health checks. A serving generation is

@@ -1,4 +1,4 @@
-//! Decides which ports stay closed while the agent loads its initial apps. PURE.
+//! Decides which ports stay closed while the agent loads its initial apps. Performs no I/O.
 //!
 //! The agent starts apps one by one, in name order. If a shared port accepted connections as soon as its first app was
 //! loaded, clients of the other apps would get a 404 or a TLS alert. While the port stays closed, they reach the old

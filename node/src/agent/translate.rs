@@ -1,4 +1,4 @@
-//! Translates an app spec into proxy configuration. PURE.
+//! Translates an app spec into proxy configuration. Performs no I/O.
 
 use std::{
     collections::BTreeMap,

@@ -26,7 +26,7 @@ pub(crate) fn compress(code: &[u8]) -> anyhow::Result<ModulePart> {
     Ok(ModulePart { size: code.len() as u64, packed: packed.into() })
 }
 
-/// Decompresses a module and verifies its digest. PURE; takes a tenth of a second for the largest module.
+/// Decompresses a module and verifies its digest. Pure; takes a tenth of a second for the largest module.
 pub(crate) fn decompress(digest: ModuleDigest, module: &Module) -> Result<Bytes, String> {
     let mut code = Vec::with_capacity(usize::try_from(module.size).unwrap_or_default());
     for part in &module.parts {

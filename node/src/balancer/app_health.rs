@@ -1,4 +1,4 @@
-//! Computes the health of each app on this node, for agent checks, check ports and `/readyz`. PURE.
+//! Computes the health of each app on this node, for agent checks, check ports and `/readyz`. Performs no I/O.
 //!
 //! The result depends only on the node's running state and the committed fleet state, so it needs neither a leader nor
 //! a quorum.

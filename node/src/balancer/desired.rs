@@ -1,4 +1,4 @@
-//! Computes where balancers should send traffic. PURE: the fleet and its observed state in, services out.
+//! Computes where balancers should send traffic. Pure: the fleet and its observed state in, services out.
 //!
 //! A service is one entry of an app's `listen`. It has an endpoint on each node that can receive the app's traffic now,
 //! or did until recently. Readiness comes from node reports, never from assignments: an endpoint appears when its node

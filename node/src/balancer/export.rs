@@ -1,4 +1,4 @@
-//! Renders the fleet's services as load balancer configuration. PURE.
+//! Renders the fleet's services as load balancer configuration. Performs no I/O.
 //!
 //! A complete file is meant as a starting point. With `servers_only`, the output has only the parts that change with
 //! the nodes, to be included in or loaded alongside a file that the user maintains.

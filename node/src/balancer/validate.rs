@@ -1,4 +1,4 @@
-//! Validates user-supplied balancer settings before they are proposed to the fleet. PURE.
+//! Validates user-supplied balancer settings before they are proposed to the fleet. Performs no I/O.
 //!
 //! Validation happens here and not in the state machine, because a command that was once accepted must remain
 //! applicable forever.

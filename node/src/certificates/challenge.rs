@@ -1,5 +1,5 @@
 //! Decides how ACME challenges reach the nodes: which ports a node opens for them, and which apps receive challenge
-//! traffic from load balancers before they start serving. PURE.
+//! traffic from load balancers before they start serving. Performs no I/O.
 //!
 //! An app does not serve until it has its certificates, and a balancer sends nothing to an app that does not serve. To
 //! break this cycle, the challenge ports of a waiting app are opened with the app's own settings, and are announced to

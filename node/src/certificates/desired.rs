@@ -1,5 +1,5 @@
 //! Computes the certificates that apps need the fleet to order or sign, and whether an app has enough of them to start.
-//! PURE.
+//! Performs no I/O.
 
 use std::{collections::BTreeSet, sync::Arc};
 

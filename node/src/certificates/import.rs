@@ -1,4 +1,4 @@
-//! Checks that an imported certificate matches its name and does not break the apps that use it. PURE.
+//! Checks that an imported certificate matches its name and does not break the apps that use it. Performs no I/O.
 
 use std::net::IpAddr;
 

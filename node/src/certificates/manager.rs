@@ -274,7 +274,7 @@ impl Manager {
     }
 }
 
-/// Returns how many more tasks may start, given the ages of the running ones. PURE.
+/// Returns how many more tasks may start, given the ages of the running ones. Performs no I/O.
 fn free_slots(ages: impl ExactSizeIterator<Item = Duration>) -> usize {
     let all = ages.len();
     let active = ages.filter(|age| *age < SLOW_TASK_AGE).count();

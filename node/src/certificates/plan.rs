@@ -1,4 +1,4 @@
-//! Decides which certificates to order or sign now, and how long to back off after a failure. PURE.
+//! Decides which certificates to order or sign now, and how long to back off after a failure. Performs no I/O.
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Computes which certificate each app serves for each of its hosts, and why. PURE. The data plane uses the same
+//! Computes which certificate each app serves for each of its hosts, and why. Performs no I/O. The data plane uses the same
 //! selection rule.
 
 use std::collections::{BTreeMap, BTreeSet};

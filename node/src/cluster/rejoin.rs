@@ -112,7 +112,7 @@ impl Rejoin {
 }
 
 /// On the leader, returns the id that a joining node replaces, if any. `key` is the node's key if the cluster uses
-/// mTLS. PURE.
+/// mTLS. Performs no I/O.
 pub(crate) fn replaced_id(
     fleet: &Fleet,
     name: &str,

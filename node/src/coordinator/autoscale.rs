@@ -1,4 +1,4 @@
-//! Autoscaler: computes how many replicas an app needs for its load. PURE: takes the rules, the load and the time, and
+//! Autoscaler: computes how many replicas an app needs for its load. Pure: takes the rules, the load and the time, and
 //! returns a decision with its reason.
 //!
 //! An app scales up on its current load, and scales down on its peak load over the whole `cooldown`. The gap between

@@ -1,5 +1,5 @@
 //! Tracks which apps the coordinator must plan in a round: out of 10,000 apps, only those that have changed and those
-//! that wait for a timer. PURE except for the snapshot of the previous round.
+//! that wait for a timer. Pure except for the snapshot of the previous round.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

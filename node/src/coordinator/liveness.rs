@@ -1,4 +1,4 @@
-//! Detects nodes that went down or came back up, for the event log. PURE.
+//! Detects nodes that went down or came back up, for the event log. Performs no I/O.
 //!
 //! A node is down once it has not reported for `report_timeout`, and up again once it has reported without interruption
 //! for the same time. This limits the number of events from a flapping node.

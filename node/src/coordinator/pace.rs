@@ -1,4 +1,4 @@
-//! How fast a rollout moves: the size of its waves, and whether it skips canary steps, bakes and promotion. PURE.
+//! How fast a rollout moves: the size of its waves, and whether it skips canary steps, bakes and promotion. Performs no I/O.
 
 use flotilla_raft_store::{
     AppChanged, Cause, Change, Fleet, GenerationId, Promotion, RolloutAction, SchemaVersion,

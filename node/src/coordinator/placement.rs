@@ -1,4 +1,4 @@
-//! Chooses the nodes that run an app. PURE: takes the fleet state and returns nodes.
+//! Chooses the nodes that run an app. Pure: takes the fleet state and returns nodes.
 //!
 //! Stability takes priority over balance: a node keeps an app as long as it stays eligible, because moving an app drops
 //! connections and a restarting node comes back. A new replica goes to the failure domain with the fewest replicas of

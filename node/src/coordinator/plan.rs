@@ -1,4 +1,4 @@
-//! The rollout planner, which decides what the coordinator does next. PURE: takes the fleet state, the observed state
+//! The rollout planner, which decides what the coordinator does next. Pure: takes the fleet state, the observed state
 //! and the time, and returns commands and the reasons for waiting.
 //!
 //! The planner keeps no state of its own, so a new leader resumes where the previous one stopped, and a command with an

@@ -71,7 +71,7 @@ impl Access {
         Self { credential, user }
     }
 
-    /// Checks whether the access has ended. `identify` authenticates a connection against the current state. PURE.
+    /// Checks whether the access has ended. `identify` authenticates a connection against the current state. Performs no I/O.
     fn check(
         &self,
         (fleet, is_secured, now): (Option<&Fleet>, bool, Clocks),

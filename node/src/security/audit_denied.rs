@@ -63,7 +63,7 @@ pub(crate) async fn append(
     replica.propose(None, Change::By { who, change }).await.map(drop)
 }
 
-/// Describes the change that a method makes, such as `apply apps`; `None` for a read-only method. PURE.
+/// Describes the change that a method makes, such as `apply apps`; `None` for a read-only method. Performs no I/O.
 pub(super) fn describe_change(method: Method) -> Option<String> {
     let changes = match roles::permission_for(method) {
         Permission::Role(role) => role > Role::Viewer && !matches!(method, Method::ClusterWatchAudit),

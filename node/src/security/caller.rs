@@ -144,7 +144,7 @@ pub(super) fn is_privileged(uid: u32) -> bool {
     uid == 0 || uid == rustix::process::geteuid().as_raw()
 }
 
-/// Authenticates the peer of a connection. `fleet` is `None` until this node has a cluster state. PURE.
+/// Authenticates the peer of a connection. `fleet` is `None` until this node has a cluster state. Performs no I/O.
 pub(super) fn authenticate(
     connection: &ConnectionInfo,
     is_secured: bool,

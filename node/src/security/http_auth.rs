@@ -75,7 +75,7 @@ impl AuthzLayer {
     }
 }
 
-/// Authenticates a caller without a token. `owner` is the caller's uid on this machine, if known. PURE.
+/// Authenticates a caller without a token. `owner` is the caller's uid on this machine, if known. Performs no I/O.
 fn caller_without_token(is_secured: bool, owner: Option<u32>, is_public: bool) -> Caller {
     match owner {
         Some(_) if !is_secured => Caller::Anyone,

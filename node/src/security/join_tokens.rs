@@ -90,7 +90,7 @@ pub(crate) async fn prepare_admission(
     Ok(Admission { change, key: Some(public) })
 }
 
-/// Builds the change that adds `member` to an insecure cluster. PURE.
+/// Builds the change that adds `member` to an insecure cluster. Performs no I/O.
 pub(crate) fn insecure_admission(fleet: &Fleet, member: Member, rejoining: Option<v1::Rejoining>) -> Change {
     match rejoin::replaced_id(fleet, &member.name, None, rejoining.as_ref()) {
         Some(former) => replacement(former, (member, rejoining), None, None),

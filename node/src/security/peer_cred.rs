@@ -66,7 +66,7 @@ fn query_sock_diag(source: SocketAddr, destination: SocketAddr) -> io::Result<Op
     parse_response(&response[..length])
 }
 
-/// Builds the netlink request for the socket at `source` that is connected to `destination`. PURE.
+/// Builds the netlink request for the socket at `source` that is connected to `destination`. Performs no I/O.
 fn encode_request(source: SocketAddr, destination: SocketAddr) -> Vec<u8> {
     let family = if source.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
     let mut request = Vec::with_capacity(REQUEST_LEN);
@@ -96,7 +96,7 @@ fn encode_request(source: SocketAddr, destination: SocketAddr) -> Vec<u8> {
     request
 }
 
-/// Parses a sock_diag response. Returns `None` if the connection does not exist, or is closed and has no owner. PURE.
+/// Parses a sock_diag response. Returns `None` if the connection does not exist, or is closed and has no owner. Performs no I/O.
 fn parse_response(response: &[u8]) -> io::Result<Option<ClientSocket>> {
     let number = |offset: usize| {
         response.get(offset..offset + 4).and_then(|bytes| bytes.try_into().ok()).map(u32::from_ne_bytes)
@@ -115,7 +115,7 @@ fn parse_response(response: &[u8]) -> io::Result<Option<ClientSocket>> {
     Ok(owner.zip(inode).filter(|_| is_open).map(|(uid, inode)| ClientSocket { uid, inode, mark }))
 }
 
-/// The payload of a netlink attribute: each has a length, a type, and padding to four bytes (rtnetlink(3)). PURE.
+/// The payload of a netlink attribute: each has a length, a type, and padding to four bytes (rtnetlink(3)). Performs no I/O.
 fn attribute(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
     loop {
         let &[a, b, c, d] = attributes.first_chunk()?;

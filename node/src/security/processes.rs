@@ -130,7 +130,7 @@ fn read_stat(directory: &Path) -> io::Result<Option<Stat>> {
 }
 
 /// Parses `/proc/PID/stat`. The process name in parentheses may contain anything, so fields are counted from the last
-/// `)`. PURE.
+/// `)`. Performs no I/O.
 fn parse_stat(text: &str) -> Option<Stat> {
     let mut fields = text.rsplit_once(')')?.1.split_ascii_whitespace();
     let (state, parent) = (fields.next()?, fields.next()?.parse().ok()?);

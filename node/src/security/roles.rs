@@ -192,7 +192,7 @@ pub(super) enum DenyReason {
     Removed,
 }
 
-/// Checks that `caller` has the required permission. PURE.
+/// Checks that `caller` has the required permission. Performs no I/O.
 pub(super) fn check(caller: &Caller, permission: Permission) -> Result<(), DenyReason> {
     match (caller, permission) {
         (_, Permission::Public) | (Caller::Anyone | Caller::Machine(_) | Caller::Node(_), _) => Ok(()),

@@ -1,5 +1,5 @@
 //! Authorizes the resources that a change refers to, and limits what a caller can see. The role table
-//! (`security/roles.rs`) has already allowed the call itself. PURE.
+//! (`security/roles.rs`) has already allowed the call itself. Performs no I/O.
 //!
 //! Two sets of rules apply to the resources of a spec. `grants` compares them with what a team was granted. `conflicts`
 //! compares them with what others already use; it is all that applies to deployers who are limited with `--app`.

@@ -1,4 +1,4 @@
-//! When invitations and tokens expire, and which CA a token pins. PURE.
+//! When invitations and tokens expire, and which CA a token pins. Performs no I/O.
 //!
 //! [`Invitation::until`] is on the fleet clock, which stops while no node runs. So an invitation also records its
 //! wall-clock expiry, as a note at the end of [`Invitation::by`]: `ann from 10.0.0.9 (until 2027-01-31T12:00:00.000Z,

@@ -55,7 +55,7 @@ impl TrafficHistory {
     }
 }
 
-/// The number of the current step, and the time until it ends. PURE.
+/// Returns the index of the current sampling interval, and the time until it ends.
 pub(crate) fn current_step(now_ms: u64) -> (u64, Duration) {
     let length = u64::from(STEP_MS);
     (now_ms / length, Duration::from_millis(length - now_ms % length))
@@ -86,7 +86,7 @@ fn read_stats(shared: &NodeContext) -> StatsByGeneration {
     generations.filter_map(stats).collect()
 }
 
-/// The traffic of each app between two samples of the counters. PURE.
+/// The traffic of each app between two samples of the counters. Performs no I/O.
 fn delta(before: &StatsByGeneration, now: &StatsByGeneration) -> BTreeMap<AppName, StepStats> {
     let mut apps: BTreeMap<AppName, StepStats> = BTreeMap::new();
     let zero = GenerationStats::default();
@@ -115,7 +115,7 @@ fn delta(before: &StatsByGeneration, now: &StatsByGeneration) -> BTreeMap<AppNam
 }
 
 /// Converts steps to protobuf. With `raw`, includes the latency buckets instead of the p99, so that the traffic of
-/// several nodes can be summed. PURE.
+/// several nodes can be summed. Performs no I/O.
 pub(crate) fn steps_to_pb(steps: &Steps, raw: bool) -> Vec<AppTraffic> {
     let mut apps: BTreeMap<&AppName, AppTraffic> = BTreeMap::new();
     for (&step, counts) in steps {
@@ -133,7 +133,7 @@ pub(crate) fn steps_to_pb(steps: &Steps, raw: bool) -> Vec<AppTraffic> {
     apps.into_iter().map(|(app, traffic)| AppTraffic { app: app.to_string(), ..traffic }).collect()
 }
 
-/// Adds the traffic that a node has reported to `steps`. Malformed entries are skipped. PURE.
+/// Adds the traffic that a node has reported to `steps`. Malformed entries are skipped. Performs no I/O.
 pub(crate) fn merge(steps: &mut Steps, traffic: &[AppTraffic]) {
     for traffic in traffic {
         let Ok(app) = AppName::parse(&traffic.app) else { continue };
@@ -151,7 +151,7 @@ pub(crate) fn merge(steps: &mut Steps, traffic: &[AppTraffic]) {
     }
 }
 
-/// Estimates the 99th percentile latency from the histogram, in microseconds. PURE.
+/// Estimates the 99th percentile latency from the histogram, in microseconds. Performs no I/O.
 fn p99_us(latency: &[u64; BUCKETS]) -> u64 {
     let total: u64 = latency.iter().sum();
     if total == 0 {

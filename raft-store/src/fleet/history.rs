@@ -1,4 +1,4 @@
-//! Compares the state of two replicas. PURE.
+//! Compares the state of two replicas. Performs no I/O.
 //!
 //! Raft assumes that storage is never rolled back. When disks are restored from snapshots, two histories can use the
 //! same log ids for different commands. Events distinguish them: each carries its log index and the leader's timestamp,

@@ -164,7 +164,7 @@ pub enum Invitee {
     Key(KeyDigest),
     /// The node presents a join token whose secret has this SHA-256.
     Secret(KeyDigest),
-    /// The user `name` presents a token whose secret has the SHA-256 `secret`, and is issued a certificate.
+    /// A user who may exchange a token for a certificate. `secret` is the SHA-256 hash of the token's secret.
     User { name: String, secret: KeyDigest },
 }
 

@@ -147,7 +147,7 @@ impl Fleet {
 }
 
 /// The app's pools that would have no usable target left if `target` stopped receiving traffic. The default pool,
-/// `targets`, has an empty name. `is_up` returns whether another target could take over. PURE.
+/// `targets`, has an empty name. `is_up` returns whether another target could take over. Performs no I/O.
 pub fn pools_emptied<'a>(app: &'a App, target: &str, is_up: impl Fn(&str) -> bool) -> BTreeSet<&'a str> {
     let has_weight = |entry: &Target| {
         let setting = app.targets.get(&entry.address).copied().unwrap_or_default();

@@ -1,5 +1,5 @@
 //! Formats records as log lines. Control characters are escaped, so that a client cannot inject lines or terminal
-//! escape sequences. PURE.
+//! escape sequences. Performs no I/O.
 
 use std::{
     io::Write as _,

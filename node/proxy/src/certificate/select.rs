@@ -1,4 +1,4 @@
-//! Ranks the certificates that cover a host. PURE. `docs/https.md` shows the rules as a table.
+//! Ranks the certificates that cover a host. Performs no I/O. `docs/https.md` shows the rules as a table.
 
 /// Where a certificate comes from, in the order of preference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -1,4 +1,4 @@
-//! Parses `docker:` target queries and maps containers to endpoints. PURE.
+//! Parses `docker:` target queries and maps containers to endpoints. Performs no I/O.
 
 use std::{
     collections::BTreeMap,

@@ -1,4 +1,4 @@
-//! Translates the routes of a spec into proxy configuration. PURE.
+//! Translates the routes of a spec into proxy configuration. Performs no I/O.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Computes the status of apps from the reports of their nodes. PURE.
+//! Computes the status of apps from the reports of their nodes. Performs no I/O.
 //!
 //! An assignment alone does not show that an app is serving: the node may be down, may have rejected the generation, or
 //! may have no available target.

@@ -1,4 +1,4 @@
-//! Converts a node's diagnostic findings and traffic statistics to API messages. PURE.
+//! Converts a node's diagnostic findings and traffic statistics to API messages. Performs no I/O.
 
 use std::{collections::BTreeMap, sync::Arc};
 

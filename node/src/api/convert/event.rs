@@ -1,4 +1,4 @@
-//! Converts events for the API. PURE.
+//! Converts events for the API. Performs no I/O.
 
 use flotilla_api::v1;
 use flotilla_raft_store::{EVENTS_MAX, Event, Fleet, Timestamp};

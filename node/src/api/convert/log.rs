@@ -1,4 +1,4 @@
-//! Converts access log records to API messages. PURE.
+//! Converts access log records to API messages. Performs no I/O.
 
 use flotilla_api::v1::{Event, LogRecord, log_record};
 use flotilla_proxy::access_log::{Kind, Record};

@@ -1,4 +1,4 @@
-//! Converts the targets of apps and their health to API messages. PURE.
+//! Converts the targets of apps and their health to API messages. Performs no I/O.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Converts teams from and to the API. PURE.
+//! Converts teams from and to the API. Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -151,7 +151,7 @@ impl LocalLogStream {
 }
 
 /// Whether a record passes the filters of a request. Events always pass unless `without_events` is set, because they
-/// give context for the other records. PURE.
+/// give context for the other records. Performs no I/O.
 fn matches_filters(request: &WatchLogsRequest, record: &LogRecord) -> bool {
     let WatchLogsRequest { status_min, status_max, path, slow_ms, method, without_events, .. } = request;
     let has_status = (*status_min == 0 || record.status >= *status_min)
@@ -246,7 +246,7 @@ pub(super) fn merged(
 }
 
 /// Narrows `since_ms` to the time after the caller's last record (`after_us`). Nodes are sent an age, which each
-/// applies to its own clock. PURE.
+/// applies to its own clock. Performs no I/O.
 fn since_after(request: &WatchLogsRequest, now_us: u64) -> WatchLogsRequest {
     let age_ms = now_us.saturating_sub(request.after_us).div_ceil(1000);
     let since_ms = match (request.after_us, request.since_ms) {

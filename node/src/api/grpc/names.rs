@@ -1,4 +1,4 @@
-//! Resolves the name, id or name prefix with which a request refers to a node. PURE.
+//! Resolves the name, id or name prefix with which a request refers to a node. Performs no I/O.
 //!
 //! This is the only place that accepts anything but an exact name: apps, balancers, users, tokens, secrets,
 //! certificates, contexts and targets are looked up by theirs.
@@ -15,8 +15,8 @@ const MATCHES_SHOWN_MAX: usize = 5;
 
 /// Finds a member by its name, else by its id, else by a prefix of exactly one name.
 ///
-/// Removed nodes stay in the fleet and take part in each step. So a name, id or prefix that matched a removed node
-/// never matches a node with another name, and a repeated command cannot act on a second node.
+/// Removed nodes are included in each lookup. A name, id or prefix that matched a removed node therefore never matches
+/// another node, and a repeated command cannot act on a second node.
 pub(super) fn node<'a>(fleet: &'a Fleet, input: &str) -> Result<(NodeId, &'a Member), ApiError> {
     let all = || fleet.members.iter().map(|(node, member)| (*node, member.as_ref()));
     let is_member = |(_, member): &(NodeId, &Member)| member.availability != Availability::Left;

@@ -7,7 +7,7 @@ use tonic::Status;
 use crate::{api::convert, coordinator::observed::ObservedState, error::ApiError};
 
 /// Builds the change for a request. The target may be in the desired spec or in the serving one. The last-target check
-/// applies to the version that receives the traffic. PURE.
+/// applies to the version that receives the traffic. Performs no I/O.
 pub(super) fn prepare_change(
     fleet: &Fleet,
     stored: &App,
@@ -28,7 +28,7 @@ pub(super) fn prepare_change(
 }
 
 /// Converts a request to a target override. Fails if the app has no such target, or if a pool would be left without a
-/// usable target. PURE.
+/// usable target. Performs no I/O.
 fn validate_override(
     app: &App,
     request: &SetTargetRequest,

@@ -12,7 +12,7 @@ use http::{HeaderMap, header};
 /// Headers that proxies add when they forward a request.
 const FORWARDING_HEADERS: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-ip", "via"];
 
-/// Who a request can be attributed to, based on its headers. PURE.
+/// Who a request can be attributed to, based on its headers. Performs no I/O.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RequestSource<'a> {
     /// The bearer token from the `Authorization` header. Other websites cannot know it.

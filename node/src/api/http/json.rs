@@ -1,6 +1,6 @@
 //! Converts protobuf messages to and from JSON, using their descriptors.
 //!
-//! PURE. Field names and enum values are lowerCamelCase, integers are JSON numbers, and specs are embedded as JSON
+//! Performs no I/O. Field names and enum values are lowerCamelCase, integers are JSON numbers, and specs are embedded as JSON
 //! objects. The output has every field except unset optional ones.
 
 use std::sync::LazyLock;

@@ -11,7 +11,7 @@ use super::{
     routes::{ResponseMode, Route, route},
 };
 
-/// Builds the OpenAPI document. PURE.
+/// Builds the OpenAPI document. Performs no I/O.
 pub(super) fn document() -> Value {
     let mut document = DocumentBuilder::default();
     let mut paths = Map::new();

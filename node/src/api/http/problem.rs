@@ -84,7 +84,7 @@ impl From<Status> for Problem {
     }
 }
 
-/// Maps a gRPC status code to an HTTP status code. PURE.
+/// Maps a gRPC status code to an HTTP status code. Performs no I/O.
 fn http_status(code: Code) -> u16 {
     match code {
         Code::Ok => 200,

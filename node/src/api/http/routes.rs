@@ -1,6 +1,6 @@
 //! The table that maps HTTP requests to gRPC methods. A new method does not compile until it is listed here.
 //!
-//! PURE. Permissions come from the same table as for gRPC, `security/roles.rs`.
+//! Performs no I/O. Permissions come from the same table as for gRPC, `security/roles.rs`.
 
 use flotilla_api::Method;
 
@@ -27,7 +27,7 @@ pub(crate) enum HttpMethod {
 pub(crate) enum ResponseMode {
     /// There is one message. An event stream sends it again after every change.
     Single,
-    /// Each message replaces the previous one.
+    /// Each message of the response stream is a full snapshot that replaces the previous one.
     Latest,
     /// Each message adds to the previous ones. An event stream sets the request field `follow` to receive new messages.
     Incremental { follow: &'static str, cursor: Cursor },

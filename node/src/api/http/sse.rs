@@ -125,7 +125,7 @@ fn last_event_id(headers: &HeaderMap) -> &str {
     headers.get("last-event-id").and_then(|id| id.to_str().ok()).unwrap_or_default()
 }
 
-/// Parses the event id of a multiplexed stream into a position per subscription index: `0:17,2:40`. PURE.
+/// Parses the event id of a multiplexed stream into a position per subscription index: `0:17,2:40`. Performs no I/O.
 fn parse_cursors(text: &str) -> BTreeMap<usize, u64> {
     let read = |part: &str| {
         let (index, cursor) = part.split_once(':')?;
@@ -260,7 +260,7 @@ impl Watcher {
     }
 }
 
-/// Returns the position from which a client resumes after this message. PURE.
+/// Returns the position from which a client resumes after this message. Performs no I/O.
 fn cursor_of(mode: ResponseMode, value: &Value) -> Option<u64> {
     let ResponseMode::Incremental { cursor, .. } = mode else { return None };
     match cursor {

@@ -1,4 +1,4 @@
-//! The state of one xDS stream: what was requested, sent and acknowledged. PURE.
+//! The state of one xDS stream: what was requested, sent and acknowledged. Performs no I/O.
 //!
 //! The protocol: <https://www.envoyproxy.io/docs/envoy/latest/api-docs/xds_protocol>. Every response has a nonce. A
 //! request with that nonce is an ACK, or a NACK if it carries an error. A slow or distant client may reply late, when

@@ -1,4 +1,4 @@
-//! Renders Prometheus scrape targets for the nodes, for `file_sd_configs` and `http_sd_configs`. PURE.
+//! Renders Prometheus scrape targets for the nodes, for `file_sd_configs` and `http_sd_configs`. Performs no I/O.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -1,4 +1,4 @@
-//! Finds the commands that HAProxy rejected, and reports its error messages with hints. PURE.
+//! Finds the commands that HAProxy rejected, and reports its error messages with hints. Performs no I/O.
 
 /// Prefixes of responses that indicate success.
 const SUCCESS_PREFIXES: [&str; 5] =

@@ -1,4 +1,4 @@
-//! Plans the next commands for HAProxy. PURE: desired and observed state in, commands out.
+//! Plans the next commands for HAProxy. Pure: desired and observed state in, commands out.
 //!
 //! Within each service, new servers are enabled before old ones are removed, so that capacity never dips. The plan for
 //! an HAProxy that is in sync is empty.

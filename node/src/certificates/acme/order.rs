@@ -280,7 +280,7 @@ impl AcmeClient {
 }
 
 /// Checks whether the certificate issued for the order at `url` may replace `current`. `now` is in seconds since the
-/// Unix epoch. PURE.
+/// Unix epoch. Performs no I/O.
 fn check_issued(
     host: &str,
     url: &str,

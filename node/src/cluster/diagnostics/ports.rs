@@ -1,4 +1,4 @@
-//! Checks that a node listens on all ports that are assigned to it. PURE.
+//! Checks that a node listens on all ports that are assigned to it. Performs no I/O.
 
 use flotilla_proxy::{GenerationStatus, PortState, config::TransportProtocol};
 use flotilla_raft_store::{Desired, Fleet, NodeId};

@@ -1,6 +1,6 @@
 //! Derives events from two successive reports of a node: a probe of a serving generation fails or recovers, a target
 //! goes down or recovers (by health checks or by ejection after consecutive failures), or configuration drift was
-//! repaired. PURE except for its rate-limiting state.
+//! repaired. Pure except for its rate-limiting state.
 //!
 //! A rollout records its own events; this module covers the time after it has finished.
 
@@ -169,7 +169,7 @@ mod tests {
         passing.iter().map(of).collect()
     }
 
-    /// Returns the events produced by reports that arrive at the given seconds.
+    /// Feeds node reports, each with its arrival time in seconds, to the detector, and returns the event messages.
     fn collect_events(reports: &[(u64, Generations)]) -> Vec<(u64, String)> {
         let mut detector = EventDetector::default();
         let start = Instant::now();

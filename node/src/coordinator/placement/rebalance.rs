@@ -1,4 +1,4 @@
-//! Finds moves that balance the fleet, so that a new node or zone gets its share of the apps. PURE.
+//! Finds moves that balance the fleet, so that a new node or zone gets its share of the apps. Performs no I/O.
 //!
 //! A move only adds a node to an app. [`super::place_among`] then picks the node to remove, and the app is removed from
 //! it only after the new node is serving. Each move strictly improves the balance, so rebalancing terminates and no

@@ -1,4 +1,4 @@
-//! The rollout gate: checks whether the new generation performs as well as the old one. PURE: takes counters and
+//! The rollout gate: checks whether the new generation performs as well as the old one. Pure: takes counters and
 //! returns a verdict.
 //!
 //! Both generations are measured in the same window, so failures that they share, such as those of an unhealthy target,

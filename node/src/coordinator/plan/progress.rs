@@ -248,8 +248,8 @@ impl ActiveRollout<'_> {
         self.rollout.steps.values().any(|step| step.share().is_some())
     }
 
-    /// Returns the apps that take over hosts from this one. The rollout waits for them only until the new generation
-    /// gets its first traffic share.
+    /// Returns the apps to which host names of this app are moving. Its rollout waits for them to serve those hosts, but
+    /// only until it has started to shift traffic.
     fn next_owners(&self) -> Vec<NextOwner<'_>> {
         if self.has_started_shifting() || self.view.with_desired(Desired::Serve).next().is_none() {
             return Vec::new();

@@ -97,7 +97,7 @@ struct Simulation {
     windows: BakeWindows,
     /// Selects the apps that the real coordinator would plan.
     dirty_set: DirtySet,
-    /// Bake windows updated only for dirty apps, as in the real coordinator.
+    /// The observation windows of rollouts, updated only for apps that changed, as in the real coordinator.
     incremental_windows: BakeWindows,
     verbose: bool,
     /// The kinds of transitions that this run has produced.

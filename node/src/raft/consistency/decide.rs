@@ -1,4 +1,4 @@
-//! Decides what a member does based on the state that its peers report. PURE.
+//! Decides what a member does based on the state that its peers report. Performs no I/O.
 //!
 //! | finding | with a live quorum | without one |
 //! |---|---|---|

@@ -238,7 +238,7 @@ pub(super) fn all() -> impl Iterator<Item = &'static (&'static str, &'static [Fa
     FAMILIES.iter().chain(proxy::FAMILIES)
 }
 
-/// Returns the `metrics.detail` level that an app needs to get series of this metric. PURE.
+/// Returns the `metrics.detail` level that an app needs to get series of this metric. Performs no I/O.
 pub(super) fn required_detail(name: &str) -> MetricsDetail {
     match name {
         "flotilla_route_request_duration_seconds" => MetricsDetail::Route,
@@ -249,7 +249,7 @@ pub(super) fn required_detail(name: &str) -> MetricsDetail {
     }
 }
 
-/// Whether a series has a documented name and labels. PURE.
+/// Whether a series has a documented name and labels. Performs no I/O.
 pub(super) fn is_documented(key: &metrics::Key) -> bool {
     let family = all().flat_map(|(_, families)| *families).find(|family| family.name == key.name());
     family.is_some_and(|family| family.has(key.labels().map(|label| (label.key(), label.value()))))

@@ -50,7 +50,7 @@ pub(super) async fn run(exporter: &Exporter, shared: &NodeContext) {
     }
 }
 
-/// The label values that still exist for one app, which decide the series to keep. PURE.
+/// The label values that still exist for one app, which decide the series to keep. Performs no I/O.
 #[derive(Debug, Default)]
 struct LiveLabels {
     /// Whether the app is in the fleet or still runs on this node.
@@ -102,7 +102,7 @@ impl LiveLabels {
     }
 }
 
-/// Whether a series that belongs to no app should be kept. Only the leader exports series for balancers and peers. PURE.
+/// Whether a series that belongs to no app should be kept. Only the leader exports series for balancers and peers. Performs no I/O.
 pub(super) fn is_live(fleet: &Fleet, is_leader: bool, key: &Key) -> bool {
     key.labels().all(|label| match label.key() {
         "balancer" => is_leader && fleet.balancers.contains_key(label.value()),

@@ -1,4 +1,4 @@
-//! OTLP values that traces and metrics share: the resource, the scope, attributes and timestamps. PURE.
+//! OTLP values that traces and metrics share: the resource, the scope, attributes and timestamps. Performs no I/O.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

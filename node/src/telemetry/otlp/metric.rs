@@ -1,4 +1,4 @@
-//! Converts metrics to OTLP, with the same names, labels and buckets as `/metrics`. PURE.
+//! Converts metrics to OTLP, with the same names, labels and buckets as `/metrics`. Performs no I/O.
 
 use flotilla_proxy::metrics::families::{Family, Kind};
 use opentelemetry_proto::tonic::{

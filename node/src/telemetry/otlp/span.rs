@@ -1,5 +1,5 @@
 //! Builds the spans of a traced request: one for the request, and one for each target selection and upstream attempt.
-//! Names and attributes follow the OpenTelemetry semantic conventions for HTTP where those apply. PURE.
+//! Names and attributes follow the OpenTelemetry semantic conventions for HTTP where those apply. Performs no I/O.
 
 use flotilla_proxy::{
     Address,

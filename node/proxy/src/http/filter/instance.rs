@@ -35,7 +35,7 @@ pub(super) type InstanceHandle = Rc<RefCell<Instance>>;
 pub(crate) struct LocalFilter {
     pub(super) filter: Arc<Filter>,
     instance: RefCell<Option<InstanceHandle>>,
-    /// How many instances this worker has started using.
+    /// The total number of WebAssembly instances of the filter that this worker has used.
     starts: Cell<u64>,
     /// The ports and generations that use the filter, newest last. HTTP calls outside of a request use one of them.
     worker_configs: RefCell<Vec<Weak<WorkerConfig>>>,

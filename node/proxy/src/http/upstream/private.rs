@@ -105,7 +105,7 @@ struct IdleConnection {
 
 enum Transport {
     Http1(UpstreamConn),
-    /// For gRPC, and for endpoints without HTTP/1.1.
+    /// An HTTP/2 connection, used for gRPC and for endpoints without HTTP/1.1.
     Http2(ClientConn),
 }
 
