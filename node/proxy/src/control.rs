@@ -20,7 +20,7 @@ use crate::{
         quic::DatagramRouter,
     },
     certificate::store,
-    config::{AppConfig, Limits, NamesPolicy, PortConfig, Protocol, TransportProtocol},
+    config::{AppConfig, Limits, NamesPolicy, Protocol, TransportProtocol},
     generation::{
         state::{ActiveConfig, Generation, TrafficSplit},
         stats::GenerationStats,

@@ -27,7 +27,10 @@ use tokio_rustls::TlsConnector;
 use super::jwt::KeySet;
 use crate::{
     config::JwtConfig,
-    files::watch::{self, ChangeDetector, DisplayPath, FileStamp},
+    files::{
+        self,
+        watch::{ChangeDetector, DisplayPath, FileStamp, strip_bom},
+    },
     group::Membership,
     tls::upstream::{client_config_for, watched_ca_path},
 };
@@ -150,7 +153,7 @@ impl JwksSource {
                 fetched.await.map_err(|_| format!("no response within {FETCH_TIMEOUT:?}"))??
             }
         };
-        Ok((KeySet::parse(&watch::strip_bom(bytes.into()))?, age))
+        Ok((KeySet::parse(&strip_bom(bytes.into()))?, age))
     }
 }
 
@@ -160,7 +163,8 @@ pub(crate) fn validate_key_set(path: &Path) -> Result<(), String> {
 }
 
 fn read_key_set(path: &Path) -> Result<KeySet, String> {
-    KeySet::parse(watch::read(path)?.reveal()).map_err(|error| format!("{}: {error}", DisplayPath(path)))
+    KeySet::parse(files::watch::read(path)?.reveal())
+        .map_err(|error| format!("{}: {error}", DisplayPath(path)))
 }
 
 impl JwksCache {

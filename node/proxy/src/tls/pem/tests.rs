@@ -11,8 +11,7 @@ fn pair() -> (String, String) {
 
 /// Returns the kind and first line of each object in a file, or the parse error.
 fn parse_kinds(text: impl AsRef<[u8]>) -> Result<Vec<(Kind, usize)>, String> {
-    let found =
-        parse_items(&file_watch::strip_bom(text.as_ref().to_vec())).map_err(|error| error.to_string())?;
+    let found = parse_items(&watch::strip_bom(text.as_ref().to_vec())).map_err(|error| error.to_string())?;
     Ok(found.iter().map(|item| (item.kind, item.line)).collect())
 }
 
@@ -55,8 +54,7 @@ fn the_whole_file_is_parsed_in_any_encoding_or_layout() {
         ),
         ("wrong labels", plain.replace("CERTIFICATE", "PRIVATE KEY").into_bytes()),
     ] {
-        let read =
-            parse_items(&file_watch::strip_bom(text)).unwrap_or_else(|error| panic!("{case}: {error}"));
+        let read = parse_items(&watch::strip_bom(text)).unwrap_or_else(|error| panic!("{case}: {error}"));
         let read: Vec<_> = read.into_iter().map(|item| (item.kind, item.der)).collect();
         assert!(read == expected, "{case}");
     }
