@@ -206,7 +206,8 @@ impl RunningProxy {
 /// Returns the ids of a process and its direct children.
 pub(crate) fn with_children(pid: u32) -> Vec<u32> {
     let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
-    children.split_whitespace().filter_map(|pid| pid.parse().ok()).chain([pid]).collect()
+    // The parent comes first, so that it is killed first: nginx would replace a worker, which would keep the port.
+    [pid].into_iter().chain(children.split_whitespace().filter_map(|pid| pid.parse().ok())).collect()
 }
 
 /// User and system CPU time so far, in seconds, of all threads of these processes.
