@@ -147,8 +147,7 @@ impl Fleet {
         if offset == 0 && !self.modules.get(&digest).is_some_and(is_started) {
             self.begin_module(at, digest, size)?;
         }
-        let module =
-            self.modules.get_mut(&digest).ok_or_else(|| stale("the module has not begun"))?;
+        let module = self.modules.get_mut(&digest).ok_or_else(|| stale("the module has not begun"))?;
         let stored = module.stored();
         if module.size != size {
             return Err(stale("the module has another size"));

@@ -1336,10 +1336,7 @@ fn no_app_is_accepted_without_all_of_its_modules() {
     scenario.assert_rejects(app_with_filter(7), &missing);
     let begun = scenario.index + 1;
     scenario.apply(part(7, 4, 0, "ab"));
-    scenario.assert_rejects(
-        part(7, 4, 3, "d"),
-        "stale: the module is shorter",
-    );
+    scenario.assert_rejects(part(7, 4, 3, "d"), "stale: the module is shorter");
     scenario.assert_rejects(
         module(7, ModuleChange::Complete { begun }),
         "stale: parts of the module are missing",

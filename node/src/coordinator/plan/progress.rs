@@ -27,6 +27,9 @@ const BAKE_RESTART_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum length of a step with too few requests, as a multiple of the bake time. After that the gate decides on the
 /// requests seen so far, so that a rollout with little traffic also finishes.
 const BAKES_MAX: u32 = 3;
+/// Minimum bake time before a lack of traffic fails a rollout. Nodes report their counters about once per second, so in
+/// a shorter bake the last report may simply be older than the traffic.
+const SILENT_BAKE_MIN: Duration = Duration::from_secs(3);
 /// Delay before `Ready` is recorded for a node. A node that can start shifting sooner skips that log entry.
 const READY_RECORD_DELAY: Duration = Duration::from_millis(250);
 
@@ -304,7 +307,7 @@ impl ActiveRollout<'_> {
                 NodeAction::Wait(WaitReason::Baking { left, required, percent })
             }
             Some(Verdict::Silent { description, left }) => {
-                match left.min((required * BAKES_MAX).saturating_sub(baked)) {
+                match left.min((required * BAKES_MAX).max(SILENT_BAKE_MIN).saturating_sub(baked)) {
                     Duration::ZERO => NodeAction::Fail(description),
                     left => NodeAction::Wait(WaitReason::Silent { description, left }),
                 }
