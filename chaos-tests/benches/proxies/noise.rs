@@ -1,9 +1,17 @@
 //! Measures the CPU usage of other processes during the benchmark.
 
-use std::{fs, time::Instant};
+use std::{fs, sync::Mutex, time::Instant};
 
 /// `USER_HZ`, the unit of CPU times in `/proc`. User space sees the same value on every Linux system (proc(5)).
 const TICKS_PER_SECOND: f64 = 100.0;
+
+/// CPU seconds of the workers of proxies. A proxy is killed before it reaps them, so the kernel adds their time to no parent.
+static WORKER_SECONDS: Mutex<f64> = Mutex::new(0.0);
+
+/// Counts the CPU time of a proxy's worker processes as part of the benchmark.
+pub(crate) fn record_workers(seconds: f64) {
+    *WORKER_SECONDS.lock().unwrap() += seconds;
+}
 
 pub(crate) struct NoiseMonitor {
     since: Instant,
@@ -16,9 +24,10 @@ impl NoiseMonitor {
         NoiseMonitor { since: Instant::now(), busy: busy_seconds(), own: own_seconds() }
     }
 
-    /// Average number of CPUs used since the start, excluding this process and the children that it has waited for.
+    /// Average number of CPUs used since the start, excluding this process and the proxies that it has stopped.
     pub(crate) fn cpus(&self) -> f64 {
-        let others = (busy_seconds() - self.busy) - (own_seconds() - self.own);
+        let others =
+            (busy_seconds() - self.busy) - (own_seconds() - self.own) - *WORKER_SECONDS.lock().unwrap();
         (others / self.since.elapsed().as_secs_f64()).max(0.0)
     }
 }

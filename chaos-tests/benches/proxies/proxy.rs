@@ -225,7 +225,9 @@ pub(crate) fn cpu_seconds(pids: &[u32]) -> f64 {
 
 impl Drop for RunningProxy {
     fn drop(&mut self) {
-        for pid in self.pids() {
+        let pids = self.pids();
+        crate::noise::record_workers(cpu_seconds(&pids[1..]));
+        for pid in pids {
             // The process may have exited already, which a measurement would have detected.
             let _ended = Command::new("kill").args(["-9", &pid.to_string()]).output();
         }
