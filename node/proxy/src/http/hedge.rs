@@ -25,7 +25,7 @@ pub(crate) type TriedEndpoints = RefCell<Vec<Address>>;
 /// One attempt of a hedged request, at one endpoint.
 type AttemptFuture<'a> = Pin<Box<dyn Future<Output = (Result<UpstreamResponse, ProxyError>, Head)> + 'a>>;
 
-/// Like [`ask`], but also sends the request to one more endpoint each time `config.after` passes without a response.
+/// Like [`send_upstream`], but also sends the request to one more endpoint each time `config.after` passes without a response.
 pub(super) async fn send_hedged<F: RequestSource>(
     worker: &Worker,
     worker_config: &WorkerConfig,
