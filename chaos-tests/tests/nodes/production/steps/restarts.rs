@@ -60,12 +60,13 @@ const ADMIN_CLIENTS: [&str; 2] =
 const API_KEY_SECRET: &str = "secret:api-key";
 
 /// Works around what version 0.2 lacks: it cannot read a certificate or header from a secret, does not support
-/// revocation lists, and gives HAProxy no server for the first ACME challenge.
+/// revocation lists or the name `responses`, and gives HAProxy no server for the first ACME challenge.
 pub(in crate::production) async fn work_around_released(balancer: &Balancer) {
     fs::copy(format!("{WORK}/secrets/chat.pem"), "/run/site/chat.pem").unwrap();
     site::edit("apps/chat.toml", CHAT_CERTIFICATE[0], CHAT_CERTIFICATE[1]);
     site::edit("apps/admin.toml", ADMIN_CLIENTS[0], ADMIN_CLIENTS[1]);
     site::edit("apps/api.toml", API_KEY_SECRET, crate::production::pki::API_KEY);
+    site::edit("apps/dns.toml", "responses = 1", "answers = 1");
     balancer.command("add server www-80/acme 10.0.0.11:80; enable server www-80/acme").await;
 }
 
