@@ -19,7 +19,10 @@ use prost::Message;
 use sha2::{Digest as _, Sha256};
 
 use self::modules::ModuleFiles;
-use super::record::{Identity, NodeRecord};
+use super::{
+    record::{Identity, NodeRecord},
+    sync_dir,
+};
 use crate::{Fleet, codec};
 
 mod modules;
@@ -97,13 +100,18 @@ impl LastKnownGoodFile {
             .create(true)
             .truncate(false)
             .open(&self.paths[self.next_slot])?;
-        if file.metadata()?.len() < bytes.len() as u64 {
+        let size = file.metadata()?.len();
+        if size < bytes.len() as u64 {
             // Write zeros instead of extending a sparse file, so that the disk blocks are really allocated.
             let reserved = (2 * bytes.len()).next_power_of_two().max(RESERVED_BYTES_MIN);
             file.write_all_at(&vec![0; reserved], 0)?;
         }
         file.write_all_at(&bytes, 0)?;
         file.sync_data()?;
+        if size == 0 {
+            // The file is new, and so is its directory entry.
+            self.paths[self.next_slot].parent().map_or(Ok(()), sync_dir)?;
+        }
         self.sequence = sequence;
         self.modules.set_referenced(self.next_slot, &state.fleet);
         self.modules.remove_unreferenced();

@@ -80,6 +80,8 @@ impl ModuleFiles {
         }
         if wrote_file {
             sync_dir(&self.dir)?;
+            // The directory itself may be new.
+            self.dir.parent().map_or(Ok(()), sync_dir)?;
         }
         Ok(without_code)
     }
