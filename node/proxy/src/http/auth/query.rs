@@ -28,7 +28,8 @@ fn decoded_name(pair: &str) -> Vec<u8> {
     let mut decoded = Vec::with_capacity(name.len());
     let mut at = 0;
     while let Some(&byte) = name.get(at) {
-        let code = || u8::from_str_radix(std::str::from_utf8(name.get(at + 1..at + 3)?).ok()?, 16).ok();
+        let digit = |at: usize| u8::try_from(char::from(*name.get(at)?).to_digit(16)?).ok();
+        let code = || Some(digit(at + 1)? * 16 + digit(at + 2)?);
         let (decoded_byte, length) = match byte {
             b'+' => (b' ', 1),
             b'%' => code().map_or((byte, 1), |code| (code, 3)),
@@ -66,6 +67,7 @@ mod tests {
         for (target, set, remove, expected) in [
             ("/a?page=2&access_token=x&sort=up", &[][..], &["access_token"][..], "/a?page=2&sort=up"),
             ("/a?t=1&%74=2&T=3&t", &[], &["t"], "/a?T=3"),
+            ("/a?%+a=1&x=2", &[], &["% a"], "/a?x=2"),
             ("/a?a+b=1&a%20b=2", &[], &["a b"], "/a"),
             ("/a?b=%20x&c&d=%zz", &[], &["none"], "/a?b=%20x&c&d=%zz"),
             ("/a?page=2&x=1&page=3", &[("page", "9")], &[], "/a?page=9&x=1"),
