@@ -82,7 +82,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     if args.prune {
         prune::check_directories(&args.folders)?;
     }
-    let syncer = Syncer { args, shell: globals };
+    let syncer = Syncer { args, globals };
     if syncer.args.once || syncer.args.dry_run {
         let snapshot = scan::take_snapshot(&syncer.args.folders);
         return syncer.sync_once(&mut globals.client(), &snapshot).await;
@@ -98,7 +98,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
 
 struct Syncer<'a> {
     args: Args,
-    shell: &'a GlobalArgs,
+    globals: &'a GlobalArgs,
 }
 
 impl Syncer<'_> {
@@ -106,7 +106,7 @@ impl Syncer<'_> {
     async fn run_forever(&self) -> Result<Exit, Failure> {
         let folders = &self.args.folders;
         let watch = DirWatcher::new(folders);
-        let mut client = self.shell.client();
+        let mut client = self.globals.client();
         client.discover_nodes().await;
         let mut last_error = String::new();
         loop {
@@ -126,7 +126,7 @@ impl Syncer<'_> {
                 }
                 Err(failure) => {
                     if last_error != failure.message {
-                        self.shell.output.error(&failure);
+                        self.globals.output.error(&failure);
                         self.record_event(&client, &format!("failed to apply: {}", failure.message)).await;
                         last_error.clone_from(&failure.message);
                     }
@@ -164,42 +164,43 @@ impl Syncer<'_> {
         };
         if *dry_run {
             if !specs.is_empty() {
-                plan::show(client, self.shell, folders, apply::app_changes(&specs, None)?, &modules).await?;
+                plan::show(client, self.globals, folders, apply::app_changes(&specs, None)?, &modules)
+                    .await?;
             }
             if *prune {
-                self.shell.output.note(prune::render_deletions(&prunable));
+                self.globals.output.note(prune::render_deletions(&prunable));
             }
             return Ok(Exit::Done);
         }
         let names: BTreeSet<&str> = specs.iter().map(|spec| spec.name.as_str()).collect();
         let synced = listed.apps.iter().filter(|app| names.contains(app.name.as_str()));
-        failed_apply::warn_of_failed_applies(&self.shell.output, synced);
+        failed_apply::warn_of_failed_applies(&self.globals.output, synced);
         if let Some(acme) = &acme {
-            cert::set_issuer(self.shell, client, acme).await?;
+            cert::set_issuer(self.globals, client, acme).await?;
             if specs.is_empty() {
                 return Ok(Exit::Done);
             }
         }
-        modules::upload(self.shell, client, &modules).await?;
-        let apps = apply::send(self.shell, client, apply::app_changes(&specs, None)?).await?.apps;
+        modules::upload(self.globals, client, &modules).await?;
+        let apps = apply::send(self.globals, client, apply::app_changes(&specs, None)?).await?.apps;
         if *once || !prunable.is_empty() {
-            let exit = apply::wait_and_report(self.shell, client, &apps, Wait::Serving).await?;
+            let exit = apply::wait_and_report(self.globals, client, &apps, Wait::Serving).await?;
             if exit != Exit::Done || prunable.is_empty() {
                 return Ok(exit);
             }
             check_not_pruning_all(&specs, &listed.apps, &prunable, name.as_deref())?;
             if scan::take_snapshot(folders) == *snapshot {
-                prune::delete(prunable, client, self.shell).await?;
+                prune::delete(prunable, client, self.globals).await?;
             }
             return Ok(exit);
         }
         let changed: Vec<AppChanged> =
             apps.iter().filter(|app| app.outcome() != Outcome::Unchanged).cloned().collect();
         if changed.is_empty() {
-            self.shell.output.note(format!("= {} up to date", plural(apps.len(), "app")));
+            self.globals.output.note(format!("= {} up to date", plural(apps.len(), "app")));
             return Ok(Exit::Done);
         }
-        apply::wait_and_report(self.shell, client, &changed, Wait::Committed).await
+        apply::wait_and_report(self.globals, client, &changed, Wait::Committed).await
     }
 
     /// Records a message as a fleet event. Errors are only logged, because sync failures are printed locally as well.

@@ -16,7 +16,6 @@ pub(super) struct Plan {
     pub(super) commands: Vec<String>,
     /// Commands that delete servers. HAProxy refuses them while a server has sessions, which is not an error.
     pub(super) deletions: Vec<String>,
-    pub(super) problems: Vec<String>,
     /// HAProxy's current state for each endpoint.
     pub(super) servers: Vec<status::Server>,
 }
