@@ -31,6 +31,14 @@ pub(super) async fn renew_certificates(deployment: &mut Deployment) {
     .await;
 }
 
+/// The first leader of version 0.3 signs the internal certificates of 0.2 again. Every node must serve what is stored then.
+pub(super) async fn expect_reissued_certificates(deployment: &mut Deployment) {
+    for (app, name) in ISSUED_CERTIFICATES.into_iter().filter(|(_, name)| name.ends_with(".internal")) {
+        deployment.expected.certificates.insert(app, issued_certificate(name).await);
+    }
+    wait_for_reload(deployment).await;
+}
+
 pub(super) async fn change_secrets(deployment: &mut Deployment) {
     deployment.expected.users += 1;
     pki::write_users(deployment.expected.users);

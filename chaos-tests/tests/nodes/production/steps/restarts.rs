@@ -82,6 +82,7 @@ pub(super) async fn upgrade_from_release(deployment: &mut Deployment) {
         sh(&node
             .command(&format!("node upgrade -f /etc/flotilla/node.toml --binary {}/flotilla", node.root())))
         .await;
+        super::keys::expect_reissued_certificates(deployment).await;
         oracle::check(deployment).await;
     }
     wait_for_old_processes(&deployment.nodes[..3]).await;
