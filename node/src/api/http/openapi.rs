@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 
 use super::{
     json::{enum_json_name, is_json_field, method_descriptor},
-    routes::{ResponseMode, Route, route},
+    routes::{RENAMED_PATHS, ResponseMode, Route, route},
 };
 
 /// Builds the OpenAPI document. Performs no I/O.
@@ -20,6 +20,16 @@ pub(super) fn document() -> Value {
         let operation = document.operation(method, route);
         let path = paths.entry(route.path).or_insert_with(|| json!({}));
         path[route.http_method.name().to_ascii_lowercase()] = operation;
+    }
+    for (former, current) in RENAMED_PATHS {
+        let mut path = paths[current].clone();
+        for operation in path.as_object_mut().into_iter().flat_map(Map::values_mut) {
+            operation["deprecated"] = true.into();
+            // Ids must be unique. The current path keeps the released one, so generated clients keep their methods.
+            operation["operationId"] =
+                format!("{}Deprecated", operation["operationId"].as_str().unwrap_or_default()).into();
+        }
+        paths.insert(former.to_owned(), path);
     }
     paths.insert("/v1/me".to_owned(), me_path());
     paths.insert("/v1/regions".to_owned(), regions_path());
@@ -250,6 +260,7 @@ mod tests {
             let operation = &document["paths"][route.path][route.http_method.name().to_ascii_lowercase()];
             assert!(operation["summary"].as_str().is_some_and(|summary| !summary.is_empty()), "{route:?}");
         }
+        assert_eq!(document["paths"]["/v1/authority"]["get"]["deprecated"], true);
         let text = document.to_string();
         for part in text.split("#/components/schemas/").skip(1) {
             let name = part.split('"').next().unwrap();

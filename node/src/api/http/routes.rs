@@ -168,11 +168,13 @@ pub(crate) enum RouteError {
     MethodNotAllowed(Vec<&'static str>),
 }
 
+/// Paths of released versions that still work, each with its current path.
+pub(crate) const RENAMED_PATHS: [(&str, &str); 1] = [("/v1/authority", "/v1/ca")];
+
 pub(crate) fn find(http_method: &str, path: &str) -> Result<RouteMatch, RouteError> {
     // HEAD is routed like GET.
     let http_method = if http_method == "HEAD" { "GET" } else { http_method };
-    // The name of this route in version 0.2.
-    let path = if path == "/v1/authority" { "/v1/ca" } else { path };
+    let path = RENAMED_PATHS.iter().find(|(former, _)| *former == path).map_or(path, |(_, current)| current);
     let mut allowed = Vec::new();
     for &method in Method::ALL {
         let Some(route) = route(method) else { continue };
