@@ -22,7 +22,7 @@ const WORKLOADS: [(&str, Exchange, usize); 3] = [
     ("TCP 64 B back and forth", Exchange::Ping, 64),
     ("TCP connect, echo, close", Exchange::Connect, 64),
 ];
-/// Number of trials for each connection count. Each trial hashes the connections to workers anew.
+/// Number of trials for each connection count. Each trial opens new connections, which hash to other workers.
 const TRIALS: usize = 15;
 /// Requests per second in a trial: about a third of the capacity of two workers on two shared cores.
 const TRIAL_RATE: f64 = 15_000.0;
