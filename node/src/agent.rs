@@ -28,10 +28,10 @@ use crate::{
         wasm_modules::ModuleCache,
     },
     certificates,
+    cluster::observed::{GenerationReport, Generations, Readiness},
     config::Config,
-    coordinator::observed::{GenerationReport, Generations, Readiness},
     failpoints::{self, Failpoint},
-    security::{self, teams},
+    security::{self, DecryptedSecrets, teams},
     telemetry::metrics,
 };
 
@@ -125,6 +125,7 @@ pub(crate) struct Agent {
     drift_check_queue: BTreeSet<AppName>,
     proxy: Proxy,
     node_settings: NodeSettings,
+    secrets: Arc<DecryptedSecrets>,
     records: GenerationRecords,
     crash_journal: CrashJournal,
     /// When to next check for finished bakes; `None` if no generation is baking.
@@ -147,12 +148,13 @@ impl Agent {
     pub(crate) fn new(
         desired_state: watch::Receiver<LastKnownGood>,
         proxy: Proxy,
-        node_settings: NodeSettings,
-        probes: ProbeSettings,
+        config: &Config,
+        secrets: Arc<DecryptedSecrets>,
         crash_journal: CrashJournal,
     ) -> (Self, watch::Receiver<RunningState>) {
         let (running, reports) = watch::channel(RunningState::default());
         let me = desired_state.borrow().identity.node;
+        let probes = ProbeSettings { commands: config.probe_commands.clone(), node: config.name.clone() };
         (
             Self {
                 me,
@@ -167,7 +169,8 @@ impl Agent {
                 inherited: BTreeSet::new(),
                 inherited_at: Instant::now(),
                 proxy,
-                node_settings,
+                node_settings: NodeSettings::new(config, &secrets),
+                secrets,
                 records: GenerationRecords::default(),
                 crash_journal,
                 next_bake_end: None,
@@ -181,17 +184,6 @@ impl Agent {
         )
     }
 
-    /// Creates an agent from the node's configuration.
-    pub(crate) fn from_config(
-        desired_state: watch::Receiver<LastKnownGood>,
-        proxy: Proxy,
-        config: &Config,
-        crash_journal: CrashJournal,
-    ) -> (Self, watch::Receiver<RunningState>) {
-        let probes = ProbeSettings { commands: config.probe_commands.clone(), node: config.name.clone() };
-        Self::new(desired_state, proxy, config.node_settings(), probes, crash_journal)
-    }
-
     /// Reconciles the proxy with the fleet until the node closes its ports; a port opened after that would block shutdown.
     pub(crate) async fn run(mut self, closing: CancellationToken) -> anyhow::Result<()> {
         // Cancel-safe: the proxy completes commands that it has received, and their results are no longer needed.
@@ -202,7 +194,7 @@ impl Agent {
         // The last report stays. Secrets are still updated, so that a revocation ends connections that are draining.
         loop {
             let fleet = self.desired_state.borrow_and_update().fleet.clone();
-            security::decrypt_secrets(&fleet);
+            self.secrets.update(&fleet);
             if self.desired_state.changed().await.is_err() {
                 return std::future::pending().await;
             }
@@ -225,7 +217,7 @@ impl Agent {
             if self.pending.is_empty() {
                 probes.borrow_and_update();
                 let LastKnownGood { identity, fleet } = self.desired_state.borrow_and_update().clone();
-                security::decrypt_secrets(&fleet);
+                self.secrets.update(&fleet);
                 let is_first = self.running.borrow().applied == 0;
                 if is_first {
                     self.defer_shared_ports(&fleet, identity.node);
@@ -233,7 +225,9 @@ impl Agent {
                 if is_first || fleet.teams != self.applied_fleet.teams {
                     self.proxy.set_groups(teams::groups(&fleet));
                 }
-                self.acme_challenges.update(&fleet, identity.node, &self.proxy, &self.node_settings).await;
+                self.acme_challenges
+                    .update(&fleet, identity.node, &self.proxy, &self.node_settings, &self.secrets)
+                    .await;
                 self.pending = self.changed_apps(&fleet, proxy.take());
                 let previous = std::mem::replace(&mut self.applied_fleet, fleet);
                 if self.me != identity.node || self.applied_fleet.cluster.id != previous.cluster.id {

@@ -1,6 +1,11 @@
 //! The APIs of a node: gRPC, HTTP with the dashboard, and the health and metrics endpoints of the admin port.
 
 pub(crate) mod admin;
+pub(crate) mod auth;
+pub(crate) mod context;
 pub(crate) mod convert;
+pub(crate) mod diagnostics;
 pub(crate) mod grpc;
 pub(crate) mod http;
+pub(crate) mod scrape;
+pub(crate) mod secrets;

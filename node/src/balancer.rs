@@ -29,16 +29,19 @@ use crate::{
 pub(crate) mod addresses;
 pub(crate) mod app_health;
 pub(crate) mod checks;
+pub(crate) mod convert;
 pub(crate) mod desired;
 pub(crate) mod envoy;
 pub(crate) mod export;
 mod haproxy;
 pub(crate) mod nginx;
+mod state;
 pub(crate) mod status;
 pub(crate) mod sync;
 pub(crate) mod validate;
 
 use desired::{Service, Services};
+pub(crate) use state::Balancers;
 use status::{Health, SyncOutcome};
 use sync::SyncError;
 
@@ -55,11 +58,11 @@ const REMOTE_SYNC_TIMEOUT: Duration = Duration::from_secs(15);
 const FENCE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Keeps the balancers up to date. Runs on every node, but acts only while the node is the leader.
-pub(crate) async fn run(replica: Arc<Replica>) -> anyhow::Result<()> {
-    let mut fleet = replica.fleet.clone();
-    let mut reports = replica.reports.changes();
-    let mut statuses = replica.balancer_statuses.changes();
-    let mut metrics = replica.raft.metrics();
+pub(crate) async fn run(state: Arc<Balancers>) -> anyhow::Result<()> {
+    let mut fleet = state.replica.fleet.clone();
+    let mut reports = state.reports.changes();
+    let mut statuses = state.statuses.changes();
+    let mut metrics = state.replica.raft.metrics();
     let mut tick = tokio::time::interval(LIVENESS_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut leading: Option<SyncController> = None;
@@ -74,8 +77,8 @@ pub(crate) async fn run(replica: Arc<Replica>) -> anyhow::Result<()> {
         leading = match (term, leading) {
             (None, None) => None,
             (None, Some(_)) => {
-                replica.balancer_statuses.retain(|_| false);
-                replica.services.send_replace(Arc::default());
+                state.statuses.retain(|_| false);
+                state.services.send_replace(Arc::default());
                 None
             }
             (Some(term), Some(leading)) if leading.term == term => Some(leading),
@@ -83,11 +86,11 @@ pub(crate) async fn run(replica: Arc<Replica>) -> anyhow::Result<()> {
         };
         if let Some(leading) = &mut leading
             && current.cluster.controller.term == leading.term
-            && current.cluster.controller.node == replica.me()
+            && current.cluster.controller.node == state.replica.me()
         {
-            leading.update(&replica, &current, is_dirty);
+            leading.update(&state, &current, is_dirty);
         }
-        publish(&replica, &current, leading.is_some());
+        publish(&state, &current, leading.is_some());
         // Cancel-safe: watch channels and intervals keep their state.
         is_dirty = tokio::select! {
             changed = fleet.changed() => changed.map(|()| true)?,
@@ -100,9 +103,9 @@ pub(crate) async fn run(replica: Arc<Replica>) -> anyhow::Result<()> {
 }
 
 /// Publishes the observed state of the balancers to the rollout coordinator.
-fn publish(replica: &Replica, fleet: &flotilla_raft_store::Fleet, is_leader: bool) {
-    let observations = if is_leader { replica.balancer_statuses.observed(fleet) } else { Vec::new() };
-    replica.balancers.send_if_modified(|previous| {
+fn publish(state: &Balancers, fleet: &flotilla_raft_store::Fleet, is_leader: bool) {
+    let observations = if is_leader { state.statuses.observed(fleet) } else { Vec::new() };
+    state.observed.send_if_modified(|previous| {
         let changed = **previous != observations;
         if changed {
             *previous = Arc::new(observations);
@@ -134,22 +137,23 @@ impl SyncController {
 
     /// Records node liveness and returns whether it has changed since the last call. This avoids recomputing the
     /// services on every tick, which matters with 10,000 apps.
-    fn refresh_liveness(&mut self, replica: &Replica, fleet: &flotilla_raft_store::Fleet) -> bool {
-        let live = fleet.members.keys().copied().filter(|node| replica.reports.is_live(*node)).collect();
-        let liveness = Some((live, replica.reports.grace_period_elapsed(self.since.elapsed())));
+    fn refresh_liveness(&mut self, state: &Balancers, fleet: &flotilla_raft_store::Fleet) -> bool {
+        let live =
+            fleet.members.keys().copied().filter(|node| state.replica.liveness.is_live(*node)).collect();
+        let liveness = Some((live, state.replica.liveness.grace_period_elapsed(self.since.elapsed())));
         let has_changed = self.last_liveness != liveness;
         self.last_liveness = liveness;
         has_changed
     }
 
     /// Recomputes the desired services, and starts or stops sync tasks to match the fleet's balancer settings.
-    fn update(&mut self, replica: &Arc<Replica>, fleet: &flotilla_raft_store::Fleet, is_dirty: bool) {
-        let wanted = !fleet.balancers.is_empty() || replica.services.receiver_count() > 0;
+    fn update(&mut self, state: &Arc<Balancers>, fleet: &flotilla_raft_store::Fleet, is_dirty: bool) {
+        let wanted = !fleet.balancers.is_empty() || state.services.receiver_count() > 0;
         if !wanted {
             self.last_liveness = None;
-        } else if self.refresh_liveness(replica, fleet) || is_dirty {
-            let wanted = desired::desired(fleet, &replica.reports.observed(self.since.elapsed()));
-            replica.services.send_if_modified(|services| {
+        } else if self.refresh_liveness(state, fleet) || is_dirty {
+            let wanted = desired::desired(fleet, &state.reports.observed(self.since.elapsed()));
+            state.services.send_if_modified(|services| {
                 let first = services.index == 0;
                 let changed =
                     first || services.services != wanted.services || services.problems != wanted.problems;
@@ -171,23 +175,23 @@ impl SyncController {
             if !self.syncs.contains_key(name) {
                 info!(balancer = name, term = self.term, "starting balancer sync");
                 let balancer_sync = BalancerSync {
-                    replica: replica.clone(),
+                    state: state.clone(),
                     term: self.term,
                     name: name.clone(),
                     settings: settings.clone(),
-                    services: replica.services.subscribe(),
+                    services: state.services.subscribe(),
                 };
                 let task = self.tasks.spawn(balancer_sync.run());
                 self.syncs.insert(name.clone(), (settings.clone(), task));
             }
         }
-        replica.balancer_statuses.retain(|name| fleet.balancers.contains_key(name));
+        state.statuses.retain(|name| fleet.balancers.contains_key(name));
     }
 }
 
 /// The task that keeps one balancer in the desired state until the leader's term ends.
 struct BalancerSync {
-    replica: Arc<Replica>,
+    state: Arc<Balancers>,
     term: u64,
     name: String,
     settings: Arc<Balancer>,
@@ -204,7 +208,7 @@ impl BalancerSync {
             BalancerKind::Envoy { .. } => return self.watch_envoys().await,
             BalancerKind::AgentCheck { .. } => return self.watch_agent_checks().await,
             BalancerKind::TcpCheck { .. } => {
-                self.replica.balancer_statuses.update(&self.name, |status| status.health = Health::Polling);
+                self.state.statuses.update(&self.name, |status| status.health = Health::Polling);
                 return std::future::pending().await;
             }
         };
@@ -249,13 +253,13 @@ impl BalancerSync {
 
     /// Tracks the observed state of this balancer's Envoys. Their xDS streams are served by `envoy::serve`.
     async fn watch_envoys(mut self) {
-        let mut envoys = self.replica.xds_subscribers.changes();
+        let mut envoys = self.state.xds_subscribers.changes();
         loop {
             let services = self.services.borrow_and_update().for_apps(&self.settings.apps);
             envoys.borrow_and_update();
             let observation = envoy::observe(
                 &self.settings,
-                &self.replica.xds_subscribers.for_balancer(&self.name),
+                &self.state.xds_subscribers.for_balancer(&self.name),
                 &services,
             )
             .await;
@@ -263,7 +267,7 @@ impl BalancerSync {
                 && observation.outcome.servers.iter().all(status::Server::is_in_sync);
             let sync_health = if in_sync { Health::InSync } else { Health::Drifting };
             let health = observation.health.unwrap_or(sync_health);
-            self.replica.balancer_statuses.update(&self.name, |status| {
+            self.state.statuses.update(&self.name, |status| {
                 status.health = health;
                 status.observed_at = Some(Instant::now());
                 // While no Envoy is connected, it is unknown where traffic is routed.
@@ -284,13 +288,13 @@ impl BalancerSync {
 
     /// Tracks agent checks: balancers poll the nodes, and the nodes report which drains the balancers have received.
     async fn watch_agent_checks(mut self) {
-        let mut reports = self.replica.reports.changes();
+        let mut reports = self.state.reports.changes();
         loop {
             let services = self.services.borrow_and_update().for_apps(&self.settings.apps);
             reports.borrow_and_update();
             let routed =
-                checks::routed_pairs(services.iter(), |node| self.replica.reports.confirmed_drains(node));
-            self.replica.balancer_statuses.update(&self.name, |status| {
+                checks::routed_pairs(services.iter(), |node| self.state.reports.confirmed_drains(node));
+            self.state.statuses.update(&self.name, |status| {
                 status.health = Health::Polling;
                 status.observed_at = Some(Instant::now());
                 status.routed = Some(Arc::new(routed));
@@ -305,9 +309,9 @@ impl BalancerSync {
     }
 
     async fn sync_once(&self, services: &[Service]) -> Result<SyncOutcome, SyncError> {
-        fence(&self.replica, self.term).await.map_err(SyncError::Fenced)?;
+        fence(&self.state.replica, self.term).await.map_err(SyncError::Fenced)?;
         // Even if this sync fails, the balancer may route to the ready endpoints from now on.
-        self.replica.balancer_statuses.update(&self.name, |status| {
+        self.state.statuses.update(&self.name, |status| {
             if let Some(routed) = &mut status.routed {
                 let ready = services.iter().flat_map(|service| {
                     let endpoints = service.endpoints.iter();
@@ -324,22 +328,26 @@ impl BalancerSync {
                 None
             }
         };
-        match assigned_node.filter(|node| *node != self.replica.me()) {
+        match assigned_node.filter(|node| *node != self.state.replica.me()) {
             None => {
-                self.replica
-                    .local_syncer
-                    .reconcile(self.term, &self.name, &self.settings.kind, services)
-                    .await
+                self.state.local_syncer.reconcile(self.term, &self.name, &self.settings.kind, services).await
             }
             Some(node) => {
-                sync::reconcile_remote(&self.replica, node, self.term, &self.name, &self.settings, services)
-                    .await
+                sync::reconcile_remote(
+                    &self.state.replica,
+                    node,
+                    self.term,
+                    &self.name,
+                    &self.settings,
+                    services,
+                )
+                .await
             }
         }
     }
 
     fn record_result(&self, problems: &[String], result: Result<SyncOutcome, SyncError>) {
-        let previous = self.replica.balancer_statuses.get(&self.name).unwrap_or_default();
+        let previous = self.state.statuses.get(&self.name).unwrap_or_default();
         match result {
             Ok(mut outcome) => {
                 outcome.problems.extend(problems.iter().cloned());
@@ -354,7 +362,7 @@ impl BalancerSync {
                 }
                 metrics::record_balancer_push(&self.name, outcome.changes, "ok");
                 let now = Instant::now();
-                self.replica.balancer_statuses.update(&self.name, |status| {
+                self.state.statuses.update(&self.name, |status| {
                     status.health = health;
                     status.pushes += outcome.changes;
                     if outcome.changes > 0 {
@@ -372,7 +380,7 @@ impl BalancerSync {
                     warn!(balancer = self.name, error = reason, "failed to sync balancer");
                 }
                 metrics::record_balancer_push(&self.name, 1, "error");
-                self.replica.balancer_statuses.update(&self.name, |status| {
+                self.state.statuses.update(&self.name, |status| {
                     status.health = Health::Failing;
                     status.problems = vec![reason];
                     status.routed = None;
@@ -405,13 +413,5 @@ pub(crate) fn sync_node(kind: &BalancerKind) -> Option<NodeId> {
         BalancerKind::Haproxy(haproxy) => haproxy.node,
         BalancerKind::Nginx { node } => Some(*node),
         BalancerKind::Envoy { .. } | BalancerKind::AgentCheck { .. } | BalancerKind::TcpCheck { .. } => None,
-    }
-}
-
-/// Whether the fleet sets and observes a balancer's servers, as opposed to being polled by the balancer.
-pub(crate) fn is_managed(kind: &BalancerKind) -> bool {
-    match kind {
-        BalancerKind::Haproxy(_) | BalancerKind::Nginx { .. } | BalancerKind::Envoy { .. } => true,
-        BalancerKind::AgentCheck { .. } | BalancerKind::TcpCheck { .. } => false,
     }
 }

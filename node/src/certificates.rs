@@ -1,19 +1,19 @@
 //! The certificates that all nodes serve: importing, ordering and signing them, and reporting what they are used for.
 
-use std::{collections::BTreeSet, net::Ipv6Addr};
+use std::{collections::BTreeSet, net::Ipv6Addr, sync::Arc};
 
 use flotilla_api::v1;
 use flotilla_proxy::certificate::{self, select::Kind, store::Entry};
 use flotilla_raft_store::{
     Certificate, CertificateChange, Change, Fleet, Object, OrderChange, Origin, SchemaVersion, Timestamp,
 };
-use flotilla_spec::{Acme, AppSpec};
+use flotilla_spec::{Acme, AppName, AppSpec};
 use tonic::{Code, Status};
 
 use crate::{
     error::status,
     host::clock,
-    security::{self, teams::Visibility},
+    security::{self, Credentials, teams::Visibility},
 };
 
 mod acme;
@@ -25,10 +25,7 @@ mod manager;
 mod plan;
 mod usage;
 
-pub(crate) use desired::{
-    blocking_host, client_identity, first_missing, host_of_name, hosts_of, kind_of, last_progress_at,
-    missing_reason, origin_of, request_of, requested_by,
-};
+pub(crate) use desired::{blocking_host, first_missing, last_progress_at, missing_reason, request_of};
 pub(crate) use manager::run;
 use usage::Catalog;
 
@@ -39,6 +36,9 @@ const PEM_BYTES_MAX: usize = 256 << 10;
 /// Maximum length of a certificate name, in bytes. Its file name adds one character and an extension, and file systems
 /// allow 255 bytes.
 const NAME_BYTES_MAX: usize = 250;
+
+/// Returns whether the load balancer with a given name is observed to route to an app on a port.
+pub(crate) type RoutesTo = Arc<dyn Fn(&str, &AppName, u16) -> bool + Send + Sync>;
 
 /// A validated certificate import, ready to be proposed to Raft.
 pub(crate) struct Import {
@@ -54,11 +54,6 @@ pub(crate) struct FailingOrder<'a> {
     pub(crate) is_renewal: bool,
 }
 
-/// Returns the wall-clock time in seconds since the Unix epoch, the unit of certificate validity dates.
-pub(crate) fn now() -> i64 {
-    i64::try_from(clock::now().0 / 1000).unwrap_or(i64::MAX)
-}
-
 fn timestamp(seconds: i64) -> Timestamp {
     Timestamp(u64::try_from(seconds).unwrap_or(0).saturating_mul(1000))
 }
@@ -67,6 +62,7 @@ fn timestamp(seconds: i64) -> Timestamp {
 ///
 /// `authorize` is called with the certificate's name and hosts before any check whose error may reveal other apps.
 pub(crate) fn import<T>(
+    credentials: &Credentials,
     fleet: &Fleet,
     request: v1::ImportCertificateRequest,
     authorize: impl FnOnce(&str, &[String]) -> Result<T, Status>,
@@ -86,12 +82,13 @@ pub(crate) fn import<T>(
     let entry = Entry::new(&name, Kind::Imported, &checked.chain, &[]);
     let entry = entry.ok_or_else(|| invalid_argument("failed to parse the certificate"))?;
     let authorized = authorize(&name, &entry.facts.hosts)?;
-    let mut warnings = import::check(fleet, entry, now()).map_err(|reason| invalid_argument(&reason))?;
+    let mut warnings =
+        import::check(fleet, entry, clock::unix_seconds()).map_err(|reason| invalid_argument(&reason))?;
     let owner = fleet.teams.team_of(&Object::Certificate(name.clone()));
     warnings.extend(
         owner.map(|team| format!("certificate {name} belongs to team {team}, whose members can replace it")),
     );
-    let key = security::seal(fleet, checked.key.as_bytes(), "certificates")?;
+    let key = credentials.seal(fleet, checked.key.as_bytes(), "certificates")?;
     let certificate =
         Certificate { chain: checked.chain, key, origin: Origin::Imported, since: Timestamp::default() };
     let change = Change::Certificate(fleet.put_certificate(name.clone(), certificate));
@@ -128,7 +125,7 @@ fn check_name(name: &str) -> Result<(), Status> {
 pub(crate) fn remove(fleet: &Fleet, name: &str, force: bool) -> Result<Change, Status> {
     let name = &canonical_name(name);
     fleet.certificates.get(name).ok_or_else(|| not_found(name))?;
-    let catalog = Catalog::new(fleet, now());
+    let catalog = Catalog::new(fleet, clock::unix_seconds());
     let apps: Vec<&str> =
         catalog.apps_by_certificate(&catalog.hosts()).remove(name).into_iter().flatten().collect();
     if !apps.is_empty() && !force {
@@ -176,14 +173,18 @@ pub(crate) fn renew(fleet: &Fleet, name: &str) -> Result<Change, Status> {
 }
 
 /// Builds the change that sets the ACME issuer. `settings` is the `[acme]` section as JSON.
-pub(crate) fn set_issuer(fleet: &Fleet, settings: &[u8]) -> Result<Change, Status> {
+pub(crate) fn set_issuer(
+    credentials: &Credentials,
+    fleet: &Fleet,
+    settings: &[u8],
+) -> Result<Change, Status> {
     let settings: Acme =
         serde_json::from_slice(settings).map_err(|error| invalid_argument(&error.to_string()))?;
     if let Some((field, reason, _)) = settings.find_error() {
         return Err(invalid_argument(&format!("acme.{field}: {reason}")));
     }
     // Fail early if secrets cannot be sealed: the ACME account will have to be.
-    security::seal(fleet, &[], "certificates")?;
+    credentials.seal(fleet, &[], "certificates")?;
     let is_other_ca =
         fleet.issuer.as_ref().is_some_and(|before| before.settings.directory != settings.directory);
     let change = match is_other_ca && fleet.supported_schema_version() >= SchemaVersion::V0_3 {
@@ -207,11 +208,11 @@ pub(crate) fn check_secret(settings: &Acme, name: &str, content: &[u8]) -> Resul
 }
 
 /// Rejects an app that needs a certificate which the fleet cannot obtain.
-pub(crate) fn check_app(fleet: &Fleet, spec: &AppSpec) -> Result<(), Status> {
+pub(crate) fn check_app(credentials: &Credentials, fleet: &Fleet, spec: &AppSpec) -> Result<(), Status> {
     if first_missing(fleet, spec).is_none() {
         return Ok(());
     }
-    security::seal(fleet, &[], "certificates")?;
+    credentials.seal(fleet, &[], "certificates")?;
     let to_order = desired::without_certificate(fleet, spec).find(|(_, origin)| *origin == Origin::Ordered);
     match (&fleet.issuer, to_order) {
         (None, Some((host, _))) => Err(status(
@@ -270,7 +271,7 @@ fn list_all(
 ) -> Result<v1::ListCertificatesReply, Status> {
     let v1::ListCertificatesRequest { name, app } = request;
     let name = &canonical_name(name);
-    let catalog = Catalog::new(fleet, now());
+    let catalog = Catalog::new(fleet, clock::unix_seconds());
     let hosts = catalog.hosts();
     let users = catalog.apps_by_certificate(&hosts);
     let describe = |name: &String| v1::Certificate {

@@ -1,9 +1,14 @@
-//! Creating, joining and rejoining a cluster, and what its members report about themselves.
+//! Creating, joining, rejoining and securing a cluster, its users, and what its members report about themselves.
 
+pub(crate) mod admission;
 pub(crate) mod bootstrap;
-pub(crate) mod diagnostics;
+pub(crate) mod convert;
 pub(crate) mod duplicate_identity;
+pub(crate) mod enable_mtls;
+pub(crate) mod handle;
 pub(crate) mod join;
 pub(crate) mod member_update;
+pub(crate) mod observed;
 pub(crate) mod rejoin;
 pub(crate) mod reports;
+pub(crate) mod users;

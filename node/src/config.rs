@@ -5,26 +5,23 @@ use std::{
     collections::BTreeMap,
     net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs as _},
     path::{Path, PathBuf},
-    sync::Arc,
     time::Duration,
 };
 
 use anyhow::{Context as _, ensure};
 use flotilla_proxy::{ProxyConfig, config::Http2Limits};
-use flotilla_raft_store::{Availability, FsyncObserver, Member, StoreOptions, types::Timings};
+use flotilla_raft_store::{Availability, Member, types::Timings};
 use flotilla_spec::{Diagnostic, decode_text};
 use serde::Deserialize;
 
-use crate::{
-    agent::translate::NodeSettings, balancer::nginx::NginxConfig, security, telemetry::logging::log_filter,
-};
-
 pub(crate) mod check;
+pub(crate) mod log_filter;
 mod metrics;
 mod otlp;
 mod regions;
 
 pub use crate::host::http_client::{Remote, Roots};
+use log_filter::log_filter;
 pub use metrics::MetricsSection;
 pub use otlp::{OtlpConfig, OtlpProtocol, OtlpSection};
 pub use regions::{OtherRegion, RegionSection};
@@ -559,26 +556,6 @@ impl Config {
         taken
     }
 
-    pub(crate) fn store_options(&self) -> StoreOptions {
-        StoreOptions {
-            free_space_min_bytes: self.free_space_min_bytes,
-            on_fsync: Some(FsyncObserver(Arc::new(crate::telemetry::metrics::record_fsync))),
-            ..StoreOptions::default()
-        }
-    }
-
-    /// Settings of this node that the specs of apps depend on.
-    pub(crate) fn node_settings(&self) -> NodeSettings {
-        NodeSettings {
-            traffic_address: self.traffic_address,
-            certificates: self.certificates.clone(),
-            store: security::certificate_store(),
-            secrets: security::SECRETS_DIR.into(),
-            logs: self.log_directory.clone(),
-            node: self.name.as_str().into(),
-        }
-    }
-
     /// Builds this node's member record for the replicated state.
     pub(crate) fn member(&self) -> Member {
         Member {
@@ -698,6 +675,19 @@ mod bytes {
         }
         from.deserialize_any(SizeVisitor(PhantomData))
     }
+}
+
+/// The `[nginx]` section of node.toml: an nginx on the node's host. It is local configuration, so that the programs a
+/// node runs and the files it writes cannot be set over the network.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NginxConfig {
+    pub program: PathBuf,
+    /// The main configuration file, which includes `upstreams` in its `stream` block.
+    pub config: PathBuf,
+    /// The configuration file that the node writes.
+    pub upstreams: PathBuf,
+    /// Where nginx writes its process id.
+    pub pid: PathBuf,
 }
 
 #[cfg(test)]

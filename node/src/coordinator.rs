@@ -1,16 +1,25 @@
 //! The rollout coordinator. On the leader, it derives the next commands from the desired state and the node reports.
 //! Each round takes a snapshot, plans, and proposes; all decisions are made in `plan`.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use flotilla_raft_store::{
-    Change, Fleet, NodeId, Presence, SchemaVersion, Timestamp, Transition, WallClockOffset,
+    Change, Fleet, NodeId, Presence, SchemaVersion, Timestamp, Transition, Trust, WallClockOffset,
 };
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use tokio::{task::JoinHandle, time::Instant};
+use tokio::{sync::watch, task::JoinHandle, time::Instant};
 use tracing::{debug, info, warn};
 
 use crate::{
+    cluster::{
+        observed::{ObservedBalancer, ObservedState},
+        reports::Reports,
+    },
+    coordinator::plan::WaitStatus,
     host::clock,
     raft::replica::{self, FIRST_NODE, Replica},
     telemetry::metrics,
@@ -20,14 +29,12 @@ mod autoscale;
 pub(crate) mod change;
 mod dirty_set;
 mod liveness;
-pub(crate) mod observed;
 pub(crate) mod pace;
 pub(crate) mod placement;
 pub(crate) mod plan;
 mod window;
 
 use dirty_set::DirtySet;
-use observed::ObservedState;
 use plan::Plan;
 use window::BakeWindows;
 
@@ -54,11 +61,33 @@ const INLINE_REBALANCE_APPS_MAX: usize = 32;
 /// Minimum interval between corrections of the wall-clock offset, so that an unstable clock cannot fill the Raft log.
 const CLOCK_CORRECTION_INTERVAL: Duration = Duration::from_secs(10);
 
+/// The inputs and the output of the coordinator.
+pub(crate) struct CoordinatorContext {
+    pub(crate) replica: Arc<Replica>,
+    pub(crate) reports: Arc<Reports>,
+    pub(crate) balancers: watch::Receiver<Arc<Vec<ObservedBalancer>>>,
+    pub(crate) status: Arc<CoordinatorStatus>,
+    /// How long a node may go without reporting before it counts as lost.
+    pub(crate) lost_after: Duration,
+    /// The initial CA, keys and users of a cluster with mTLS. Set only on the node that creates the cluster.
+    pub(crate) bootstrap_trust: Option<Trust>,
+}
+
+/// What the coordinator is waiting for; empty unless this node is the leader.
+#[derive(Default)]
+pub(crate) struct CoordinatorStatus {
+    /// Why rollouts do not advance.
+    pub(crate) waiting: watch::Sender<Arc<Vec<WaitStatus>>>,
+    /// Why each draining node is not empty yet.
+    pub(crate) drains: watch::Sender<Arc<BTreeMap<NodeId, Vec<String>>>>,
+}
+
 /// Runs the rollout coordinator. It runs on every node, but acts only while the node is the leader.
-pub(crate) async fn run(replica: Arc<Replica>) -> anyhow::Result<()> {
+pub(crate) async fn run(context: CoordinatorContext) -> anyhow::Result<()> {
+    let replica = &context.replica;
     let mut fleet = replica.fleet.clone();
-    let mut reports = replica.reports.changes();
-    let mut balancers = replica.balancers.subscribe();
+    let mut reports = context.reports.changes();
+    let mut balancers = context.balancers.clone();
     let mut metrics = replica.raft.metrics();
     let mut tick = tokio::time::interval(TICK);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -78,16 +107,16 @@ pub(crate) async fn run(replica: Arc<Replica>) -> anyhow::Result<()> {
         replica.clock.advance_to(fleet.borrow_and_update().time);
         coordinator = match (term, coordinator) {
             (None, _) => {
-                replica.waiting.send_if_modified(|waiting| !std::mem::take(waiting).is_empty());
-                replica.drains.send_if_modified(|drains| !std::mem::take(drains).is_empty());
+                context.status.waiting.send_if_modified(|waiting| !std::mem::take(waiting).is_empty());
+                context.status.drains.send_if_modified(|drains| !std::mem::take(drains).is_empty());
                 None
             }
             (Some(term), Some(coordinator)) if coordinator.term == term => Some(coordinator),
             (Some(term), _) => Some(Coordinator::new(term)),
         };
-        replica.reports.set_leader_since(coordinator.as_ref().map(|coordinator| coordinator.since));
+        context.reports.set_leader_since(coordinator.as_ref().map(|coordinator| coordinator.since));
         if let Some(coordinator) = &mut coordinator
-            && !coordinator.run_round(&replica).await
+            && !coordinator.run_round(&context).await
         {
             tokio::time::sleep(RETRY_DELAY).await;
         }
@@ -162,18 +191,19 @@ impl Coordinator {
 
 impl Coordinator {
     /// Runs one round of planning and proposing. Returns false if the outcome of a proposal is unknown.
-    async fn run_round(&mut self, replica: &Replica) -> bool {
+    async fn run_round(&mut self, context: &CoordinatorContext) -> bool {
+        let replica = &*context.replica;
         let fleet = replica.fleet();
         if fleet.cluster.id.0.is_empty() {
-            return replica.me() != FIRST_NODE || self.propose(replica, [init_cluster(replica)]).await;
+            return replica.me() != FIRST_NODE || self.propose(replica, [init_cluster(context)]).await;
         }
         if let Some(change) = self.take_control(replica, &fleet) {
             return self.propose(replica, [change]).await;
         }
         let since = *self.in_control_since.get_or_insert(fleet.index);
-        let mut observed = replica.reports.observed(self.since.elapsed());
-        observed.balancers = replica.balancers.borrow().clone();
-        observed.lost_after = Some(replica.lost_after);
+        let mut observed = context.reports.observed(self.since.elapsed());
+        observed.balancers = context.balancers.borrow().clone();
+        observed.lost_after = Some(context.lost_after);
         let now = replica.now();
         let mut plan = self.plan(&fleet, &mut observed, now);
         if self.sampled_at.elapsed() >= SAMPLE_INTERVAL {
@@ -190,14 +220,14 @@ impl Coordinator {
         self.defer_cleanup(&mut plan.commands);
         plan.commands.truncate(COMMANDS_MAX);
         let drains = std::mem::take(&mut plan.drains);
-        replica.drains.send_if_modified(|published| {
+        context.status.drains.send_if_modified(|published| {
             let changed = **published != drains;
             if changed {
                 *published = Arc::new(drains);
             }
             changed
         });
-        replica.waiting.send_if_modified(|waiting| {
+        context.status.waiting.send_if_modified(|waiting| {
             let changed = **waiting != plan.waiting;
             if changed {
                 *waiting = Arc::new(plan.waiting);
@@ -206,7 +236,7 @@ impl Coordinator {
         });
         let liveness_changes = liveness::transitions(&fleet, &observed, since);
         let term = self.term;
-        let events = replica.reports.take_events();
+        let events = context.reports.take_events();
         let changes = plan.commands.into_iter().chain(liveness_changes).chain(events).map(|transition| {
             log(&transition);
             Change::Coordinate { term, transition }
@@ -349,11 +379,12 @@ fn is_urgent(transition: &Transition) -> bool {
     }
 }
 
-fn init_cluster(replica: &Replica) -> Change {
+fn init_cluster(context: &CoordinatorContext) -> Change {
+    let replica = &context.replica;
     let id = replica.identity.cluster.clone();
     let name = replica.identity.cluster_name.clone();
     let member = replica.member.clone();
-    match replica.bootstrap_trust.clone() {
+    match context.bootstrap_trust.clone() {
         Some(trust) => Change::FoundCluster { id, name, member, trust },
         None => Change::InitCluster { id, name, member },
     }

@@ -9,8 +9,6 @@ use flotilla_raft_store::{NodeId, ProposeError, Rejection, TooNew};
 use flotilla_spec::AppName;
 use tonic::{Code, Status};
 
-use crate::security::teams::Denial;
-
 /// A protobuf message with a missing required field or an invalid value.
 #[derive(Debug, thiserror::Error)]
 #[error("malformed message: {0}")]
@@ -214,12 +212,6 @@ impl From<ApiError> for Status {
     }
 }
 
-impl From<Denial> for Status {
-    fn from(Denial { code, message, help }: Denial) -> Status {
-        status(Code::PermissionDenied, &message, code, &help)
-    }
-}
-
 /// Converts a rejection from `Fleet::apply` to a gRPC status with an error code and a hint.
 pub(crate) fn rejected(rejection: &Rejection) -> Status {
     let (code, name, help) = match rejection {
@@ -374,6 +366,16 @@ fn percent_encode(text: &str) -> String {
         }
     }
     encoded
+}
+
+/// Unwraps a field that the message must have.
+pub(crate) fn required<T>(field: Option<T>, name: &'static str) -> Result<T, MalformedMessage> {
+    field.ok_or_else(|| MalformedMessage(format!("{name} is missing")))
+}
+
+#[allow(clippy::needless_pass_by_value, reason = "it is passed to map_err")]
+pub(crate) fn internal_error(err: anyhow::Error) -> Status {
+    Status::internal(format!("{err:#}"))
 }
 
 #[cfg(test)]

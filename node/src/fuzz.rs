@@ -5,27 +5,33 @@ use flotilla_api::{Token, v1};
 use flotilla_raft_store::codec::raft::decode_snapshot_meta;
 use prost::Message;
 
+use crate::{
+    api::auth,
+    balancer,
+    cluster::{self, users},
+    raft, security,
+};
+
 pub use crate::coordinator::plan::simulation::rollout_plan;
-use crate::{api::convert, security};
 
 /// Decodes the same bytes as each RPC message that needs validation. Each must be accepted or rejected without a panic.
 pub fn cluster_messages(data: &[u8]) {
     fn read<M: Message + Default, T>(data: &[u8], validate: impl Fn(M) -> T) {
         drop(M::decode(data).map(validate));
     }
-    read(data, |message: v1::AdmitRequest| convert::member(message.member));
-    read(data, |message: v1::AnnounceRequest| convert::member(message.member));
-    read(data, convert::report);
-    read(data, convert::append_request);
-    read(data, convert::append_reply);
-    read(data, convert::vote_request);
-    read(data, convert::vote_reply);
+    read(data, |message: v1::AdmitRequest| cluster::convert::member(message.member));
+    read(data, |message: v1::AnnounceRequest| cluster::convert::member(message.member));
+    read(data, cluster::convert::report);
+    read(data, raft::convert::append_request);
+    read(data, raft::convert::append_reply);
+    read(data, raft::convert::vote_request);
+    read(data, raft::convert::vote_reply);
     read(data, |message: v1::SnapshotHead| decode_snapshot_meta(&message.meta).is_ok());
-    read(data, |message: v1::BalanceRequest| convert::services(message.services));
-    read(data, convert::outcome);
+    read(data, |message: v1::BalanceRequest| balancer::convert::services(message.services));
+    read(data, balancer::convert::outcome);
     read(data, |message: v1::EnrolRequest| security::is_public_key(&message.public_key));
-    read(data, |message: v1::PutUserRequest| security::put_user(message.user.unwrap_or_default()).is_ok());
-    security::fuzz_caller_header(data);
+    read(data, |message: v1::PutUserRequest| users::put_user(message.user.unwrap_or_default()).is_ok());
+    auth::fuzz_caller_header(data);
     drop(std::str::from_utf8(data).map(str::parse::<Token>));
 }
 

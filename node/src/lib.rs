@@ -43,12 +43,15 @@ pub mod fuzz;
 pub mod simulated;
 
 pub use agent::extensions::extend;
-pub use cluster::diagnostics::{
+pub use api::diagnostics::{
     Finding,
     preflight::{HostInfo, check_host},
 };
 pub use compat::root::*;
-pub use config::check::{CheckReport, check};
+pub use config::{
+    check::{CheckReport, check},
+    log_filter::log_filter,
+};
 /// The data plane, with the types needed to implement layers, signers and load balancing strategies.
 pub use flotilla_proxy as proxy;
 pub use flotilla_proxy::Extensions;
@@ -59,4 +62,3 @@ pub use node::{
     upgrade::{control_socket::upgrade, supervisor::supervise},
 };
 pub use standalone::{Applied, ApplyError, Standalone};
-pub use telemetry::logging::log_filter;

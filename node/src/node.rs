@@ -5,23 +5,17 @@
 //! and reopened while traffic continues. The control plane has its own runtime and threads, so neither a slow disk nor
 //! an election delays traffic.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context as _, bail};
 use flotilla_proxy::{Proxy, ProxyConfig, config::NamesPolicy};
 use flotilla_raft_store::{
-    Balancer, BalancerKind, ClusterId, Fleet, Identity, LastKnownGood, LastKnownGoodFile, OpenedStore,
-    ProposerTask, Store,
+    Balancer, BalancerKind, ClusterId, Identity, LastKnownGood, LastKnownGoodFile, OpenedStore, ProposerTask,
+    Store,
 };
 use tokio::{
     signal::unix::{SignalKind, signal},
-    sync::{mpsc, oneshot, watch},
+    sync::{mpsc, watch},
     task::{JoinError, JoinSet},
     time::Instant,
 };
@@ -34,26 +28,27 @@ use crate::{
         last_known_good::{self, ServingState},
         wasm_modules,
     },
-    balancer::{
-        self, addresses,
-        app_health::{AppHealthMap, evaluate_app_health},
+    api::context::{Components, ControlPlane, NodeContext},
+    balancer::{self, Balancers, addresses},
+    certificates::{self, RoutesTo},
+    cluster::{
+        handle::{MembershipHandle, MembershipRequest},
+        join, member_update,
+        rejoin::{self, Rejoin},
     },
-    certificates,
-    cluster::{bootstrap::BootstrapElection, join, member_update, rejoin::Rejoin},
     config::Config,
-    coordinator,
+    coordinator::{self, CoordinatorContext},
     error::ApiError,
     host::{allocator, fd_limit},
     raft::{
-        consistency::{self, Destination},
-        disk, elections, leader_status, membership,
+        consistency, disk, elections, leader_status, membership,
+        peer::Connector,
         replica::{self, FIRST_NODE, Replica},
     },
-    security::{self, BootstrapAdmin, BootstrapResult},
+    security::{self, BootstrapAdmin, BootstrapResult, Credentials, DecryptedSecrets},
     telemetry::{
         logging,
         metrics::{self, Exporter},
-        traffic_history::TrafficHistory,
     },
 };
 
@@ -145,86 +140,6 @@ fn apply_fd_limit(mut config: Config) -> Config {
     config
 }
 
-/// The node state that is shared with the gRPC and HTTP services.
-#[derive(Clone)]
-pub(crate) struct NodeContext {
-    pub(crate) config: Arc<Config>,
-    pub(crate) proxy: Proxy,
-    /// `None` until the node belongs to a cluster.
-    pub(crate) replica: watch::Receiver<Option<Arc<Replica>>>,
-    pub(crate) requests: mpsc::Sender<MembershipRequest>,
-    /// The desired and the running state of this node; `None` until the agent has started.
-    pub(crate) serving: watch::Receiver<Option<ServingState>>,
-    /// Cancelled when shutdown begins. From then on the node is not ready.
-    pub(crate) stopping: CancellationToken,
-    /// The election that decides which node creates the cluster, while there is none.
-    pub(crate) bootstrap: Arc<BootstrapElection>,
-    /// Whether the node was a cluster member before it started. If so, it counts as starting until it has a replica.
-    pub(crate) was_member: Arc<AtomicBool>,
-    /// Each app's traffic on this node in the last few minutes.
-    pub(crate) traffic: Arc<TrafficHistory>,
-    pub(crate) exporter: Exporter,
-}
-
-impl NodeContext {
-    pub(crate) fn replica(&self) -> Result<Arc<Replica>, ApiError> {
-        let absent =
-            || if self.was_member.load(Ordering::Relaxed) { ApiError::Starting } else { ApiError::NoCluster };
-        self.replica.borrow().clone().ok_or_else(absent)
-    }
-
-    /// The newest fleet state on this node. While the log is being replayed, that is the last known good state.
-    pub(crate) fn fleet(&self) -> Option<Arc<Fleet>> {
-        let applied = self.replica.borrow().as_ref().map(|replica| replica.fleet());
-        let served = self.serving.borrow().as_ref().map(|serving| serving.desired.borrow().fleet.clone());
-        let is_behind = |applied: &Fleet, served: &Fleet| {
-            let is_other_cluster =
-                !applied.cluster.id.0.is_empty() && applied.cluster.id != served.cluster.id;
-            applied.index < served.index && !is_other_cluster
-        };
-        match (applied, served) {
-            (Some(applied), Some(served)) if is_behind(&applied, &served) => Some(served),
-            (applied, served) => applied.or(served),
-        }
-    }
-
-    /// The applied fleet state if the node has rejoined but still serves the state of its former id, whose history may
-    /// differ.
-    pub(crate) fn fleet_after_rejoin(&self) -> Option<Arc<Fleet>> {
-        let replica = self.replica.borrow().clone()?;
-        let served = self.serving.borrow().as_ref()?.desired.borrow().identity.clone();
-        (served != replica.identity).then(|| replica.fleet())
-    }
-
-    /// Returns the current health of each app on this node.
-    pub(crate) fn app_health(&self, serving: &ServingState) -> AppHealthMap {
-        let LastKnownGood { identity, fleet } = serving.desired.borrow().clone();
-        evaluate_app_health(&fleet, identity.node, &self.proxy.status(), self.stopping.is_cancelled())
-    }
-}
-
-/// A request to make this node a cluster member. The node's main loop handles one at a time.
-pub(crate) enum MembershipRequest {
-    /// Create a cluster. Without an `admin`, the cluster does not use mTLS.
-    Init {
-        name: String,
-        admin: Option<BootstrapAdmin>,
-        reply: oneshot::Sender<Result<(Identity, BootstrapResult), ApiError>>,
-    },
-    Join {
-        addresses: Vec<String>,
-        reply: oneshot::Sender<Result<Identity, ApiError>>,
-    },
-    /// Force a new cluster from this node's state, with this node as its only member.
-    Recover {
-        reply: oneshot::Sender<Result<Identity, ApiError>>,
-    },
-    /// Set the store aside, and join under a new id.
-    Rejoin {
-        destination: Destination,
-    },
-}
-
 struct MemberTasks {
     tasks: JoinSet<anyhow::Result<()>>,
     stop: CancellationToken,
@@ -232,7 +147,10 @@ struct MemberTasks {
 
 struct Node {
     shared: NodeContext,
+    /// These three are set together, by `publish`.
     replica: watch::Sender<Option<Arc<Replica>>>,
+    balancers: watch::Sender<Option<Arc<Balancers>>>,
+    control_plane: watch::Sender<Option<Arc<ControlPlane>>>,
     requests: mpsc::Receiver<MembershipRequest>,
     /// Tasks that run as long as the node. If one fails, the node stops.
     tasks: JoinSet<anyhow::Result<()>>,
@@ -250,7 +168,6 @@ struct Node {
     closing: CancellationToken,
     /// Cancelled when the cluster has removed this node.
     removed: CancellationToken,
-    exporter: Exporter,
     upgrades: UpgradeState,
 }
 
@@ -259,21 +176,33 @@ impl Node {
         let (replica, replica_watch) = watch::channel(None);
         let (requests_in, requests) = mpsc::channel(1);
         let (serving, serving_watch) = watch::channel(None);
-        let shared = NodeContext {
-            config: Arc::new(config),
-            proxy,
+        let (control_plane, control_plane_watch) = watch::channel(None);
+        let (config, credentials) = (Arc::new(config), Arc::<Credentials>::default());
+        let membership = MembershipHandle {
+            config: config.clone(),
+            connector: Connector::new(&config, credentials.clone()),
             replica: replica_watch,
             requests: requests_in,
-            serving: serving_watch,
-            stopping: CancellationToken::new(),
             bootstrap: Arc::default(),
             was_member: Arc::default(),
+        };
+        let components = Components {
+            config,
+            proxy,
+            secrets: Arc::new(DecryptedSecrets::new(credentials.clone(), security::PREFIX.into())),
+            credentials,
+            membership,
+            control_plane: control_plane_watch,
+            serving: serving_watch,
+            stopping: CancellationToken::new(),
             traffic: Arc::default(),
-            exporter: exporter.clone(),
+            exporter,
         };
         Self {
-            shared,
+            shared: NodeContext::new(components),
             replica,
+            balancers: watch::Sender::default(),
+            control_plane,
             requests,
             tasks: JoinSet::new(),
             stop: CancellationToken::new(),
@@ -284,7 +213,6 @@ impl Node {
             postponed_rejoin: JoinSet::new(),
             closing: CancellationToken::new(),
             removed: CancellationToken::new(),
-            exporter,
             upgrades,
         }
     }
@@ -373,13 +301,13 @@ impl Node {
     /// Keeps the listeners open until all managed balancers have stopped sending new sessions, for at most half of the
     /// drain timeout. Unmanaged balancers notice the shutdown through their own health checks.
     async fn wait_for_balancers(&self) {
-        let Some(replica) = self.replica.borrow().clone() else { return };
+        let Ok(control) = self.shared.control_plane() else { return };
         let is_managed = |balancer: &Arc<Balancer>| !matches!(balancer.kind, BalancerKind::TcpCheck { .. });
-        if !replica.fleet().balancers.values().any(is_managed) {
+        if !control.replica.fleet().balancers.values().any(is_managed) {
             return;
         }
         let half = self.shared.config.drain / 2;
-        let mut drained = replica.drained_by_balancers.subscribe();
+        let mut drained = control.balancers.drained.subscribe();
         let confirmed = tokio::time::timeout(half, drained.wait_for(|drained| *drained)).await.is_ok();
         if confirmed {
             info!("all balancers have stopped sending new sessions");
@@ -421,13 +349,17 @@ impl Node {
         }
         let config = &self.shared.config;
         let (desired, receiver) = watch::channel(served);
-        let (agent, running) = Agent::from_config(
+        let (agent, running) = Agent::new(
             receiver,
             self.shared.proxy.clone(),
             config,
+            self.shared.secrets.clone(),
             CrashJournal::open(&config.data_dir),
         );
-        self.spawn("balancer addresses", addresses::run(self.shared.clone(), desired.subscribe()));
+        self.spawn(
+            "balancer addresses",
+            addresses::run(self.shared.proxy.clone(), self.balancers.subscribe(), desired.subscribe()),
+        );
         self.spawn("agent", agent.run(self.closing.clone()));
         if let Some(file) = self.last_known_good_file.take() {
             self.tasks.spawn(last_known_good::persist(file, desired.subscribe(), self.stop.clone()));
@@ -457,7 +389,12 @@ impl Node {
             node_name: self.shared.config.name.clone(),
         };
         let credentials = match &admin {
-            Some(admin) => security::bootstrap_cluster(&self.shared.config, &identity.cluster, admin)?,
+            Some(admin) => security::bootstrap_cluster(
+                &self.shared.config,
+                &self.shared.credentials,
+                (&identity.cluster, identity.node),
+                admin,
+            )?,
             None => BootstrapResult::default(),
         };
         self.create_store(&identity).await?;
@@ -475,7 +412,7 @@ impl Node {
         if let Some(error) = self.existing_cluster_error() {
             return Ok(Err(error));
         }
-        match join::request_admission(&self.shared.config, addresses).await {
+        match join::request_admission(&self.shared.membership, addresses).await {
             Ok(identity) => {
                 self.create_store(&identity).await?;
                 Ok(Ok(identity))
@@ -486,14 +423,15 @@ impl Node {
 
     async fn create_store(&mut self, identity: &Identity) -> anyhow::Result<()> {
         let config = &self.shared.config;
-        let opened = Store::create(&config.data_dir, identity, config.store_options())
+        let opened = Store::create(&config.data_dir, identity, disk::store_options(&config))
             .await
             .context("failed to create the store")?;
         self.start_replica(opened).await
     }
 
     async fn start_replica(&mut self, opened: OpenedStore) -> anyhow::Result<()> {
-        let (replica, proposer) = Replica::start(opened, &self.shared.config).await?;
+        let (replica, proposer) =
+            Replica::start(opened, self.shared.membership.connector.clone(), &self.shared.config).await?;
         self.start_member_tasks(replica, proposer).await
     }
 
@@ -503,58 +441,80 @@ impl Node {
         replica: Arc<Replica>,
         proposer: ProposerTask,
     ) -> anyhow::Result<()> {
-        security::track_fleet(&replica, &self.shared.config);
+        let Components { config, proxy, credentials, stopping, membership, .. } =
+            Components::clone(&self.shared);
+        let bootstrap_trust = match replica.store_error {
+            None => security::read_bootstrap_trust(&config)?,
+            Some(_) => None,
+        };
+        credentials.track_fleet(&replica.fleet, &config);
         self.stop_replica().await;
         let serving =
             self.start_agent(LastKnownGood { identity: replica.identity.clone(), fleet: replica.fleet() });
-        replica.app_health.send_replace(Arc::new(self.shared.app_health(&serving)));
+        let control = Arc::new(ControlPlane::new(replica.clone(), config.clone()));
+        let ControlPlane { reports, balancers, .. } = &*control;
+        balancers.app_health.send_replace(Arc::new(self.shared.app_health(&serving)));
         let mut tasks = MemberTasks { tasks: JoinSet::new(), stop: self.stop.child_token() };
-        let (proxy, running) = (self.shared.proxy.clone(), serving.running.clone());
+
         tasks.spawn("proposer", async move {
             proposer.run().await;
             Ok(())
         });
-        tasks.spawn("serving", serving.publish_applied(replica.clone()));
         tasks.spawn("store", replica::monitor(replica.clone()));
         tasks.spawn("disk", disk::watch(replica.clone()));
         let voter = replica.clone();
         let send_pre_vote = move |node, last| elections::send_pre_vote(voter.clone(), node, last);
         tasks.spawn("elections", elections::run(replica.clone(), send_pre_vote));
-        tasks.spawn(
-            "progress",
-            consistency::progress::persist(replica.clone(), self.shared.config.data_dir.clone()),
-        );
+        tasks.spawn("progress", consistency::progress::persist(replica.clone(), config.data_dir.clone()));
         tasks.spawn("leader status", leader_status::watch(replica.clone()));
         tasks.spawn("leadership transfer", elections::transfer_when_ineligible(replica.clone()));
-        tasks.spawn("report", agent::report(replica.clone(), running, proxy, self.shared.stopping.clone()));
-        tasks.spawn("announce", member_update::run(replica.clone(), self.shared.config.join.clone()));
-        tasks.spawn("membership", membership::run(replica.clone()));
-        tasks.spawn("certificate", security::renewal_loop(replica.clone(), self.shared.config.clone()));
-        tasks.spawn("rollout", coordinator::run(replica.clone()));
-        tasks.spawn("modules", wasm_modules::run(replica.clone()));
-        tasks.spawn("certificates", certificates::run(replica.clone(), self.shared.config.clone()));
-        tasks.spawn("balancer", balancer::run(replica.clone()));
+        tasks.spawn("membership", membership::run(replica.clone(), config.lost_after));
         tasks.spawn(
             "consistency",
-            consistency::run(
-                replica.clone(),
-                self.shared.config.join.clone(),
-                self.removed.clone(),
-                self.shared.requests.clone(),
-            ),
+            rejoin::watch_consistency(replica.clone(), membership, self.removed.clone()),
         );
+        tasks.spawn("announce", member_update::run(replica.clone(), config.join.clone()));
+        tasks.spawn("certificate", credentials.renewal_loop(replica.fleet.clone(), config.clone()));
+
+        let running = serving.running.clone();
+        tasks.spawn("serving", serving.publish_applied(replica.clone()));
         tasks.spawn(
-            "checks",
-            balancer::checks::run(
+            "report",
+            agent::report(
                 replica.clone(),
-                self.shared.proxy.clone(),
-                self.shared.config.clone(),
-                self.shared.stopping.clone(),
+                reports.clone(),
+                balancers.clone(),
+                running,
+                proxy.clone(),
+                stopping.clone(),
             ),
         );
+        tasks.spawn("modules", wasm_modules::run(replica.clone()));
+        let coordinator = CoordinatorContext {
+            replica: replica.clone(),
+            reports: reports.clone(),
+            balancers: balancers.observed.subscribe(),
+            status: control.coordinator.clone(),
+            lost_after: config.lost_after,
+            bootstrap_trust,
+        };
+        tasks.spawn("rollout", coordinator::run(coordinator));
+        let observer = balancers.clone();
+        let routes_to: RoutesTo =
+            Arc::new(move |balancer, app, port| observer.routes_to(balancer, app, port));
+        tasks.spawn("certificates", certificates::run(replica, config.clone(), routes_to));
+        tasks.spawn("balancer", balancer::run(balancers.clone()));
+        tasks.spawn("checks", balancer::checks::run(balancers.clone(), proxy, config, stopping));
         self.member_tasks = Some(tasks);
-        self.replica.send_replace(Some(replica));
+        self.publish(Some(control));
         Ok(())
+    }
+
+    /// Replaces the control plane that the APIs and the node's other tasks use, and returns the previous replica.
+    fn publish(&self, control: Option<Arc<ControlPlane>>) -> Option<Arc<Replica>> {
+        self.control_plane.send_replace(control.clone());
+        self.balancers.send_replace(control.as_ref().map(|control| control.balancers.clone()));
+        self.replica.send_replace(control.map(|control| control.replica.clone()))
     }
 
     /// Spawns a task that runs as long as the node. The task may be dropped at any await point.

@@ -2,9 +2,11 @@
 //! its store.
 
 pub(crate) mod consistency;
+pub(crate) mod convert;
 pub(crate) mod disk;
 pub(crate) mod elections;
 pub(crate) mod leader_status;
+pub(crate) mod liveness;
 pub(crate) mod membership;
 pub(crate) mod peer;
 pub(crate) mod replica;

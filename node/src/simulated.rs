@@ -4,9 +4,12 @@
 //! Raft uses the simulation's storage and network, each member has its own wall clock, and `FakeProxy` replaces the
 //! data plane.
 
-use std::sync::{
-    Arc, Mutex, PoisonError,
-    atomic::{AtomicU64, Ordering},
+use std::{
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
 };
 
 use flotilla_api::v1::{CanvassReply, Reached, RecallReply, RecallRequest, Rejoining};
@@ -23,18 +26,20 @@ use openraft::{
 use tokio::{sync::watch, task::JoinSet, time::Instant};
 
 use crate::{
-    cluster::reports::{GenerationReports, Report},
+    cluster::{
+        admission,
+        reports::{GenerationReports, Report, Reports},
+    },
     config::{Config, ConfigFile},
-    coordinator::{self, placement},
+    coordinator::{self, CoordinatorContext, placement},
     host::clock::FleetClock,
     raft::{
         consistency::{self, Action, log_check::SentAppend, poll},
         disk::DiskStatus,
         elections, membership,
-        peer::Peers,
+        peer::{Connector, Peers},
         replica::{Replica, StoreParts},
     },
-    security,
 };
 
 pub(crate) mod convergence;
@@ -46,6 +51,8 @@ pub use crate::compat::simulated::*;
 
 pub struct Member {
     replica: Arc<Replica>,
+    reports: Arc<Reports>,
+    lost_after: Duration,
     proxy: Mutex<FakeProxy>,
     /// Sequence number of the last report.
     sequence: AtomicU64,
@@ -144,14 +151,13 @@ impl Member {
         let Store { fleet, log_end, progress } = store;
         let options = StoreOptions { free_space_min_bytes: 0, ..StoreOptions::default() };
         let store_parts = StoreParts {
-            peers: Peers::new(identity.cluster.clone(), identity.node, fleet.clone()),
+            peers: Peers::new(identity.cluster.clone(), identity.node, fleet.clone(), Connector::default()),
             identity,
             fleet,
             status: StoreStatus::absent(&std::env::temp_dir(), &options),
             was_leader: false,
             log_end: Some(log_end),
             clock: FleetClock::new(wall),
-            bootstrap_trust: None,
             store_error: None,
         };
         let (replica, proposer) = Replica::new(raft, store_parts, &config);
@@ -162,7 +168,15 @@ impl Member {
         });
         replica.progress.merge(progress);
         let verdict = watch::Sender::default();
-        Self { replica, proxy: Mutex::default(), sequence: AtomicU64::new(0), tasks, verdict }
+        Self {
+            reports: Arc::new(Reports::new(replica.liveness.clone())),
+            lost_after: config.lost_after,
+            replica,
+            proxy: Mutex::default(),
+            sequence: AtomicU64::new(0),
+            tasks,
+            verdict,
+        }
     }
 
     /// Runs the consistency check that a node performs after opening its store.
@@ -186,8 +200,21 @@ impl Member {
     {
         let (replica, verdict) = (self.replica.clone(), self.verdict.clone());
         self.tasks.spawn(elections::run(replica.clone(), pre_vote));
-        self.tasks.spawn(coordinator::run(replica.clone()));
-        self.tasks.spawn(membership::run(replica.clone()));
+        let balancers = watch::Sender::default();
+        let context = CoordinatorContext {
+            replica: replica.clone(),
+            reports: self.reports.clone(),
+            balancers: balancers.subscribe(),
+            status: Arc::default(),
+            lost_after: self.lost_after,
+            bootstrap_trust: None,
+        };
+        self.tasks.spawn(async move {
+            // The coordinator stops when its channel is closed.
+            let _balancers = balancers;
+            coordinator::run(context).await
+        });
+        self.tasks.spawn(membership::run(replica.clone(), self.lost_after));
         self.tasks.spawn(async move {
             verdict.send_replace(Verdict::of(consistency::watch(&replica, &poller).await));
             Ok(())
@@ -209,7 +236,7 @@ impl Member {
 
     /// Builds the change that admits a node to this member's cluster.
     pub fn admit(&self, member: flotilla_raft_store::Member, rejoining: Option<Rejoining>) -> Change {
-        security::insecure_admission(&self.fleet(), member, rejoining)
+        admission::insecure_admission(&self.fleet(), member, rejoining)
     }
 
     pub fn fleet(&self) -> Arc<Fleet> {
@@ -235,7 +262,8 @@ impl Member {
         let fleet = self.fleet();
         let is_assigned = |node: &NodeId| fleet.assignments_of(*node, &spec.name).next().is_some();
         let current = fleet.members.keys().copied().filter(is_assigned).collect();
-        let live = fleet.members.keys().copied().filter(|node| self.replica.reports.is_live(*node)).collect();
+        let live =
+            fleet.members.keys().copied().filter(|node| self.replica.liveness.is_live(*node)).collect();
         let placed = placement::place(&fleet, &spec, &current, &live);
         Change::ApplyApps { apps: vec![ApplyApp { spec, if_version: None, placed }] }
     }
@@ -269,7 +297,7 @@ impl Member {
     /// Handles a report. Returns the voters' high-water marks for the sender to store; `None` unless this member is the
     /// leader and has a quorum.
     pub fn handle_report(&self, from: NodeId, report: NodeReport) -> Option<Vec<Reached>> {
-        self.replica.reports.insert(from, report.0, Instant::now());
+        self.reports.insert(from, report.0, Instant::now());
         (self.leader_term().is_some() && self.replica.has_quorum()).then(|| self.replica.share_progress())
     }
 
@@ -302,7 +330,7 @@ impl Member {
     }
 }
 
-/// Handlers for the RPCs of other members, equivalent to those in `server::peers`.
+/// Handlers for the RPCs of other members, equivalent to those in `api::grpc::peers`.
 impl Member {
     /// Handles AppendEntries. Returns `None` if the request was rejected or Raft has stopped.
     pub async fn append_entries(

@@ -15,7 +15,7 @@ use sha2::{Digest as _, Sha256};
 use tracing::{info, warn};
 
 use super::translate::{self, NodeSettings};
-use crate::{certificates::challenge, security};
+use crate::{certificates::challenge, security::DecryptedSecrets};
 
 /// Reserved app names under which the challenge ports are registered with the proxy. There is one for each challenge
 /// type, so that failing to bind one port does not keep the other closed.
@@ -49,7 +49,14 @@ struct ChallengePorts {
 impl ChallengeResponder {
     /// Installs the challenge responses for the fleet's ACME orders, and opens their ports. This runs before any other
     /// change is applied, because the CA may connect as soon as the node reports its applied index.
-    pub(super) async fn update(&mut self, fleet: &Fleet, me: NodeId, proxy: &Proxy, settings: &NodeSettings) {
+    pub(super) async fn update(
+        &mut self,
+        fleet: &Fleet,
+        me: NodeId,
+        proxy: &Proxy,
+        settings: &NodeSettings,
+        secrets: &DecryptedSecrets,
+    ) {
         if !self.orders.ptr_eq(&fleet.orders) {
             self.orders = fleet.orders.clone();
             if let Err(error) = self.install_responses(proxy) {
@@ -63,7 +70,9 @@ impl ChallengeResponder {
             if ports.open.as_ref() == Some(&wanted) {
                 continue;
             }
-            match open_ports(name, kind, &wanted, proxy, settings).await.map_err(|error| format!("{error:#}"))
+            match open_ports(name, kind, &wanted, proxy, settings, secrets)
+                .await
+                .map_err(|error| format!("{error:#}"))
             {
                 Ok(()) => *ports = ChallengePorts { open: Some(wanted), error: String::new() },
                 Err(error) if error == ports.error => {}
@@ -112,10 +121,11 @@ async fn open_ports(
     ports: &[Listen],
     proxy: &Proxy,
     settings: &NodeSettings,
+    secrets: &DecryptedSecrets,
 ) -> anyhow::Result<()> {
     let previous: Vec<u64> = proxy.status_of([name]).iter().map(|status| status.generation).collect();
     if let Some(first) = ports.first() {
-        let tls = (kind == ChallengeKind::Tls).then(self_signed_tls).transpose()?;
+        let tls = (kind == ChallengeKind::Tls).then(|| self_signed_tls(secrets)).transpose()?;
         let config = |listen: &Listen| proxy::PortConfig {
             tls: tls.clone(),
             hosts: vec![HOST.to_owned()],
@@ -140,11 +150,11 @@ async fn open_ports(
 }
 
 /// TLS settings for a port that serves only challenges.
-fn self_signed_tls() -> anyhow::Result<proxy::TlsConfig> {
+fn self_signed_tls(secrets: &DecryptedSecrets) -> anyhow::Result<proxy::TlsConfig> {
     let key = KeyPair::generate()?;
     let certificate = CertificateParams::new([HOST.to_owned()])?.self_signed(&key)?;
     let both = certificate.pem() + &key.serialize_pem();
-    let file = security::add_file(TLS_APP, both.into_bytes());
+    let file = secrets.add_file(TLS_APP, both.into_bytes());
     Ok(proxy::TlsConfig {
         certificates: vec![proxy::CertificateSource::Files { chain: file.clone(), key: file }],
         alpn: vec!["h2".to_owned(), "http/1.1".to_owned()],

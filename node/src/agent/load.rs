@@ -13,7 +13,7 @@ use nix::sys::{
 };
 use tokio::time::Instant;
 
-use crate::coordinator::observed::{AppLoad, Baseline, NodeLoad};
+use crate::cluster::observed::{AppLoad, Baseline, NodeLoad};
 
 /// Minimum length of the window over which rates are measured; shorter ones are too noisy.
 const WINDOW: Duration = Duration::from_secs(1);

@@ -13,7 +13,7 @@ use flotilla_spec::{AppName, AppSpec, Probe};
 use imbl::OrdMap;
 
 use super::{GenerationKey, state::app_range};
-use crate::coordinator::observed::{
+use crate::cluster::observed::{
     GenerationReport, ProbeKind, ProbeReport, ProbeState, Readiness, Resolution, TargetReport,
 };
 

@@ -22,7 +22,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::GenerationKey;
 use crate::{
-    coordinator::observed::{ProbeKind, ProbeReport, ProbeState},
+    cluster::observed::{ProbeKind, ProbeReport, ProbeState},
     telemetry::metrics,
 };
 

@@ -16,12 +16,12 @@ use crate::{
         extensions,
         load::{LoadMeter, per_minute},
     },
-    api::convert,
+    balancer::Balancers,
     cluster::{
-        member_update,
-        reports::{GenerationReports, Report},
+        convert,
+        observed::{Baseline, Generations},
+        reports::{GenerationReports, Report, Reports},
     },
-    coordinator::observed::{Baseline, Generations},
     raft::{
         peer::channel::{PeerChannel, transfer_time},
         replica::Replica,
@@ -31,6 +31,8 @@ use crate::{
 /// Sends a report to the leader at every heartbeat, and immediately after a change.
 pub(crate) async fn report(
     replica: Arc<Replica>,
+    reports: Arc<Reports>,
+    balancers: Arc<Balancers>,
     mut running: watch::Receiver<RunningState>,
     proxy: Proxy,
     stopping: CancellationToken,
@@ -42,7 +44,7 @@ pub(crate) async fn report(
     let mut meter = LoadMeter::start();
     let mut sequence = 0;
     let mut reported_stopping = false;
-    let mut agents = replica.agent_check_clients.changes();
+    let mut agents = balancers.agent_check_clients.changes();
     // The last report that the leader acknowledged; a new leader has none yet.
     let mut last_ack: Option<AckedReport> = None;
     let mut comparisons = RolloutComparisons::default();
@@ -64,9 +66,9 @@ pub(crate) async fn report(
                 load: load.clone(),
                 stopping: stopping.is_cancelled(),
                 disk: replica.disk(),
-                confirmed_drains: replica
+                confirmed_drains: balancers
                     .agent_check_clients
-                    .confirmed_drains(&replica.app_health.borrow(), Instant::now()),
+                    .confirmed_drains(&balancers.app_health.borrow(), Instant::now()),
                 extensions: extensions::names(),
                 stats: comparisons.generation_stats(&replica.fleet(), &proxy),
                 baselines: comparisons.update_baselines(replica.me(), &meter, &proxy),
@@ -77,7 +79,7 @@ pub(crate) async fn report(
             };
             let ack = tokio::select! {
                 biased;
-                ack = send(&replica, leader, report) => ack?,
+                ack = send(&replica, &reports, &balancers, leader, report) => ack?,
                 // Abandon the report: the new leader needs a full one immediately.
                 changed = leader_changed(&mut metrics, Some(leader)) => changed.map(|()| None)?,
             };
@@ -208,13 +210,17 @@ struct ReportAck {
 }
 
 /// Sends a report to the leader; `None` if it was not acknowledged. An error means that this process must exit.
-async fn send(replica: &Replica, leader: NodeId, report: Report) -> anyhow::Result<Option<ReportAck>> {
+async fn send(
+    replica: &Replica,
+    reports: &Reports,
+    balancers: &Balancers,
+    leader: NodeId,
+    report: Report,
+) -> anyhow::Result<Option<ReportAck>> {
     let stopping = report.stopping;
     if leader == replica.me() {
-        let accepted = replica.reports.insert(leader, report, Instant::now());
-        replica
-            .drained_by_balancers
-            .send_replace(stopping && accepted && replica.is_drained_by_balancers(leader));
+        let accepted = reports.insert(leader, report, Instant::now());
+        balancers.drained.send_replace(stopping && accepted && balancers.have_drained(leader));
         return Ok(accepted.then_some(ReportAck { accepts_deltas: true }));
     }
     let request = convert::report_to_pb(&report, replica.peers.envelope(leader));
@@ -227,11 +233,11 @@ async fn send(replica: &Replica, leader: NodeId, report: Report) -> anyhow::Resu
     Ok(match tokio::time::timeout(time_limit, client.report(request)).await {
         Ok(Ok(reply)) => {
             let reply = reply.into_inner();
-            anyhow::ensure!(!reply.is_double, member_update::duplicate_identity_error(replica));
+            anyhow::ensure!(!reply.is_double, replica.duplicate_identity_error());
             if !reply.lacks_quorum {
                 replica.record_report_ack();
             }
-            replica.drained_by_balancers.send_replace(reply.let_go);
+            balancers.drained.send_replace(reply.let_go);
             replica.progress.merge(reply.reached);
             reply.accepted.then_some(ReportAck { accepts_deltas: reply.takes_changes })
         }

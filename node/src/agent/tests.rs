@@ -11,9 +11,10 @@ use flotilla_spec::AppSpec;
 use tokio::{net::TcpListener, task::JoinSet};
 
 use super::*;
-use crate::coordinator::{
-    observed::{GenerationReport, ProbeState},
-    plan::testing::member,
+use crate::{
+    cluster::observed::{GenerationReport, ProbeState},
+    config::ConfigFile,
+    coordinator::plan::testing::member,
 };
 
 const ME: NodeId = NodeId(1);
@@ -60,19 +61,15 @@ impl Node {
         // The port was free a moment ago; SO_REUSEADDR lets the proxy bind it.
         let listen = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
         let published = watch::Sender::new(desired_state(Fleet::default()));
-        let settings = translate::NodeSettings {
-            traffic_address: Some(listen.ip()),
-            certificates: "certificates".into(),
-            store: Default::default(),
-            secrets: "secrets".into(),
-            logs: "logs".into(),
-            node: "n1".into(),
-        };
+        let file = format!("name = 'n1'\ndata_dir = '/nowhere'\n[traffic]\naddress = '{}'", listen.ip());
+        let config = toml::from_str::<ConfigFile>(&file).unwrap().resolve().unwrap();
+        let secrets =
+            DecryptedSecrets::new(Arc::default(), format!("secret:{}", rand::random::<u64>()).into());
         let (agent, reports) = Agent::new(
             published.subscribe(),
             proxy.clone(),
-            settings,
-            ProbeSettings::default(),
+            &config,
+            Arc::new(secrets),
             CrashJournal::default(),
         );
         let mut tasks = JoinSet::new();

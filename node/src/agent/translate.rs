@@ -14,7 +14,12 @@ use flotilla_proxy::{
 use flotilla_raft_store::GenerationId;
 use flotilla_spec as spec;
 
-use crate::{agent::wasm_modules::FilterModules, certificates, security::PREFIX};
+use crate::{
+    agent::wasm_modules::FilterModules,
+    certificates,
+    config::Config,
+    security::{DecryptedSecrets, PREFIX, app_certificates},
+};
 
 mod access;
 mod log;
@@ -38,6 +43,19 @@ pub(crate) struct NodeSettings {
     pub(crate) logs: PathBuf,
     /// Node name that is written to access logs.
     pub(crate) node: Arc<str>,
+}
+
+impl NodeSettings {
+    pub(crate) fn new(config: &Config, secrets: &DecryptedSecrets) -> Self {
+        Self {
+            traffic_address: config.traffic_address,
+            certificates: config.certificates.clone(),
+            store: secrets.certificates().clone(),
+            secrets: secrets.directory(),
+            logs: config.log_directory.clone(),
+            node: config.name.as_str().into(),
+        }
+    }
 }
 
 /// Translates a spec. `ports` has the allocated port of each entry of `spec.listen`, in order; `code` has the
@@ -212,8 +230,8 @@ fn tls(tls: &spec::Tls, listen: &spec::Listen, settings: &NodeSettings) -> proxy
     let certificates = tls.certificate.iter().map(|certificate| source(certificate, settings));
     let mut certificates: Vec<_> = certificates.collect();
     if certificates.is_empty() {
-        let request = certificates::origin_of(listen).map_or(Request::Any, certificates::request_of);
-        let hosts = certificates::hosts_of(listen).collect();
+        let request = app_certificates::origin_of(listen).map_or(Request::Any, certificates::request_of);
+        let hosts = app_certificates::hosts_of(listen).collect();
         certificates.push(proxy::CertificateSource::ByHost { store: settings.store.clone(), request, hosts });
         certificates.extend(
             (request == Request::Any)
@@ -294,7 +312,7 @@ fn pool(app: &spec::AppSpec, targets: &[spec::Target], settings: &NodeSettings) 
             let internal_identity = tls.internal.then(|| proxy::CertificateSource::ByHost {
                 store: settings.store.clone(),
                 request: Request::Internal,
-                hosts: [certificates::client_identity(&app.name)].into(),
+                hosts: [app_certificates::client_identity(&app.name)].into(),
             });
             let tls = upstream_tls(tls, settings)?;
             Some(proxy::UpstreamTls { identity: tls.identity.or(internal_identity), ..tls })

@@ -3,7 +3,7 @@
 //! `/livez` never depends on quorum. `/readyz` returns 503 while a port that the node should serve is closed, and as
 //! soon as the node begins to shut down.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::sync::Arc;
 
 use axum::{
     Router,
@@ -18,22 +18,18 @@ use serde::Deserialize;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use crate::{api::http, balancer::app_health::AppHealth, node::NodeContext, telemetry::metrics::Exporter};
+use crate::{
+    api::{context::NodeContext, http, scrape::scrape},
+    balancer::app_health::AppHealth,
+};
 
 mod listener;
 
 pub(crate) use listener::AdminListener;
 
-#[derive(Clone)]
-struct AdminState {
-    shared: NodeContext,
-    exporter: Exporter,
-}
-
 pub(crate) async fn serve(
     listener: TcpListener,
     shared: NodeContext,
-    exporter: Exporter,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
     let listener = AdminListener::new(listener, &shared)?;
@@ -42,7 +38,7 @@ pub(crate) async fn serve(
         .route("/livez", get(async || "ok\n"))
         .route("/readyz", get(readyz))
         .route("/metrics", get(metrics))
-        .with_state(AdminState { shared, exporter })
+        .with_state(shared)
         .merge(api)
         .into_make_service_with_connect_info::<http::ConnectionAddrs>();
     axum::serve(listener, router).with_graceful_shutdown(stop.cancelled_owned()).await?;
@@ -61,18 +57,18 @@ pub(crate) struct ReadyQuery {
 }
 
 async fn readyz(
-    AxumState(admin): AxumState<AdminState>,
+    AxumState(shared): AxumState<NodeContext>,
     Query(query): Query<ReadyQuery>,
 ) -> (StatusCode, String) {
-    let (is_ready, text) = readiness(&admin.shared, &query);
+    let (is_ready, text) = readiness(&shared, &query);
     (if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, text)
 }
 
 /// Returns whether the node, or one app on it, should receive traffic, and a human-readable reason.
 pub(crate) fn readiness(shared: &NodeContext, query: &ReadyQuery) -> (bool, String) {
-    let replica = shared.replica.borrow().clone();
+    let replica = shared.replica().ok();
     let Some(serving) = shared.serving.borrow().clone() else {
-        return match shared.was_member.load(Ordering::Relaxed) {
+        return match shared.was_member() {
             true => not_ready("the node is starting"),
             false => not_ready("the node belongs to no cluster"),
         };
@@ -81,9 +77,9 @@ pub(crate) fn readiness(shared: &NodeContext, query: &ReadyQuery) -> (bool, Stri
         return not_ready("the node is starting and has not loaded all of its apps yet");
     }
     let drain_is_ok = query.draining.as_deref() == Some("ok");
-    let app_health = match &replica {
-        Some(replica) => replica.app_health.borrow().clone(),
-        None => Arc::new(shared.app_health(&serving)),
+    let app_health = match shared.control_plane() {
+        Ok(control) => control.balancers.app_health.borrow().clone(),
+        Err(_) => Arc::new(shared.app_health(&serving)),
     };
     let unserved = serving.running.borrow().unserved.clone();
     if let Some(app) = &query.app {
@@ -146,7 +142,7 @@ fn not_ready(reason: &str) -> (bool, String) {
     (false, format!("not ready: {reason}\n"))
 }
 
-async fn metrics(AxumState(admin): AxumState<AdminState>) -> impl IntoResponse {
-    let text = admin.exporter.render(&admin.shared);
+async fn metrics(AxumState(shared): AxumState<NodeContext>) -> impl IntoResponse {
+    let text = scrape(&shared).render();
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text)
 }

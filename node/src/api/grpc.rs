@@ -8,18 +8,16 @@ use flotilla_api::v1::{
 };
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
-use tonic::{
-    Status,
-    service::Routes,
-    transport::{Server, server::TcpIncoming},
-};
+use tonic::{Status, service::Routes, transport::Server};
 use tonic_health::pb::health_server::HealthServer;
 use tonic_reflection::server::Builder as Reflection;
 
 use crate::{
-    node::NodeContext,
+    api::{
+        auth::{self, AuthzLayer},
+        context::NodeContext,
+    },
     raft::peer::MESSAGE_BYTES_MAX,
-    security::{self, AuthzLayer},
 };
 
 mod alarms;
@@ -51,12 +49,6 @@ const KEEPALIVE: Duration = Duration::from_secs(10);
 const UNAUTHENTICATED_BYTES_MAX: usize = 512 << 10;
 /// Maximum size, in bytes, of a message that applies apps: 10,000 apps do not fit into tonic's default of 4 MiB.
 pub(crate) const APPLY_BYTES_MAX: usize = 64 << 20;
-
-/// Accepts connections with TCP_NODELAY. tonic's own setting does not apply to a supplied listener, and without it a
-/// response of several frames waits 40 ms for the peer's delayed ACK.
-pub(crate) fn incoming(listener: TcpListener) -> TcpIncoming {
-    TcpIncoming::from(listener).with_nodelay(Some(true))
-}
 
 /// Returns the client-facing gRPC services, without the authorization layer.
 pub(crate) fn api_routes(shared: &NodeContext) -> Routes {
@@ -103,7 +95,7 @@ pub(crate) async fn serve(
         .max_concurrent_streams(STREAMS_MAX)
         .layer(authz.clone())
         .add_routes(services)
-        .serve_with_incoming_shutdown(security::incoming(listener, authz), stop.cancelled_owned())
+        .serve_with_incoming_shutdown(auth::incoming(listener, authz), stop.cancelled_owned())
         .await?;
     Ok(())
 }

@@ -26,16 +26,6 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 use tower::Layer as _;
 
-mod csrf;
-mod dashboard;
-mod grpc_bridge;
-mod json;
-mod openapi;
-mod problem;
-mod regions;
-mod routes;
-mod sse;
-
 use self::{
     csrf::RequestSource,
     grpc_bridge::Services,
@@ -46,12 +36,23 @@ use self::{
 use crate::{
     api::{
         admin::AdminListener,
+        auth::{AuthenticatedCaller, AuthzLayer, HttpAuthRequest},
+        context::NodeContext,
         grpc::{self, APPLY_BYTES_MAX},
     },
     error::percent_decode,
-    node::NodeContext,
-    security::{AuthenticatedCaller, AuthzLayer, HttpAuthRequest, Origin},
+    security::Origin,
 };
+
+mod csrf;
+mod dashboard;
+mod grpc_bridge;
+mod json;
+mod openapi;
+mod problem;
+mod regions;
+mod routes;
+mod sse;
 
 /// Maximum number of concurrent event streams. Each has a connection to the leader, and every change is sent to all of
 /// them.

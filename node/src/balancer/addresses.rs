@@ -6,13 +6,14 @@
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
+use flotilla_proxy::Proxy;
 use flotilla_raft_store::{Balancer, BalancerKind, Fleet, LastKnownGood, NodeId};
 use tokio::{
     sync::watch,
     time::{Instant, MissedTickBehavior},
 };
 
-use crate::node::NodeContext;
+use super::Balancers;
 
 /// How often host names are resolved again and the source addresses of agent checks are refreshed.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
@@ -22,22 +23,22 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Keeps the data plane's set of load balancer addresses up to date. It watches the served state instead of the
 /// replica, because load balancers also send traffic while the store is closed.
 pub(crate) async fn run(
-    shared: NodeContext,
+    proxy: Proxy,
+    mut states: watch::Receiver<Option<Arc<Balancers>>>,
     mut served: watch::Receiver<LastKnownGood>,
 ) -> anyhow::Result<()> {
-    let mut replicas = shared.replica.clone();
     let mut ticker = tokio::time::interval(REFRESH_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut agents: Option<watch::Receiver<()>> = None;
     let mut last_balancers = None;
-    replicas.mark_changed();
+    states.mark_changed();
     loop {
         // Cancel-safe: watch channels and intervals lose no events.
         let is_due = tokio::select! {
             changed = served.changed() => changed.map(|()| false)?,
-            changed = replicas.changed() => {
+            changed = states.changed() => {
                 changed?;
-                agents = replicas.borrow().as_ref().map(|replica| replica.agent_check_clients.changes());
+                agents = states.borrow().as_ref().map(|state| state.agent_check_clients.changes());
                 true
             }
             Some(()) = async { agents.as_mut()?.changed().await.ok() } => true,
@@ -47,13 +48,12 @@ pub(crate) async fn run(
         if !is_due && last_balancers.as_ref() == Some(&fleet.balancers) {
             continue;
         }
-        let sources =
-            replicas.borrow().as_ref().map(|replica| replica.agent_check_clients.sources(Instant::now()));
+        let sources = states.borrow().as_ref().map(|state| state.agent_check_clients.sources(Instant::now()));
         let mut addresses = sources.unwrap_or_default();
         for host in hosts(&fleet, identity.node) {
             addresses.extend(resolve(&host).await);
         }
-        shared.proxy.set_balancer_addresses(addresses);
+        proxy.set_balancer_addresses(addresses);
         last_balancers = Some(fleet.balancers.clone());
     }
 }

@@ -24,10 +24,11 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::{
+    Balancers,
     app_health::{AppHealth, AppHealthMap, awaiting_challenges, evaluate_app_health},
     envoy,
 };
-use crate::{config::Config, host::sockets, raft::replica::Replica};
+use crate::{config::Config, host::sockets};
 
 /// How long to wait before trying again to open a port.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -49,12 +50,12 @@ const SOURCE_TTL: Duration = Duration::from_secs(10);
 const SOURCES_MAX: usize = 64;
 
 pub(crate) async fn run(
-    replica: Arc<Replica>,
+    state: Arc<Balancers>,
     proxy: Proxy,
     config: Arc<Config>,
     stopping: CancellationToken,
 ) -> anyhow::Result<()> {
-    let mut fleet = replica.fleet.clone();
+    let mut fleet = state.replica.fleet.clone();
     let mut running = proxy.changes();
     let mut retry = tokio::time::interval(RETRY_INTERVAL);
     retry.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -74,11 +75,11 @@ pub(crate) async fn run(
             || last_full_refresh.elapsed() >= FULL_REFRESH_INTERVAL;
         let mut app_health = if is_full_refresh {
             last_full_refresh = Instant::now();
-            evaluate_app_health(&current, replica.me(), &proxy.status(), stopping.is_cancelled())
+            evaluate_app_health(&current, state.replica.me(), &proxy.status(), stopping.is_cancelled())
         } else {
             let status = proxy.status_of(apps.iter().map(AppName::as_str));
-            let fresh = evaluate_app_health(&current, replica.me(), &status, false);
-            let mut app_health = AppHealthMap::clone(&replica.app_health.borrow());
+            let fresh = evaluate_app_health(&current, state.replica.me(), &status, false);
+            let mut app_health = AppHealthMap::clone(&state.app_health.borrow());
             for app in apps {
                 match fresh.get(&app) {
                     Some(health) => drop(app_health.insert(app, *health)),
@@ -89,23 +90,23 @@ pub(crate) async fn run(
         };
         if stopping.is_cancelled() {
             // A stopping node closes its ports one by one; report its apps as draining until the process exits.
-            for app in replica.app_health.borrow().keys() {
+            for app in state.app_health.borrow().keys() {
                 app_health.entry(app.clone()).or_insert(AppHealth::Drain);
             }
         } else {
-            awaiting = awaiting_challenges(&current, replica.me(), |port| proxy.is_listening(port));
+            awaiting = awaiting_challenges(&current, state.replica.me(), |port| proxy.is_listening(port));
             for app in &awaiting {
                 app_health.entry(app.clone()).or_insert(AppHealth::Challenge);
             }
         }
-        replica.app_health.send_if_modified(|previous| {
+        state.app_health.send_if_modified(|previous| {
             let changed = **previous != app_health;
             if changed {
                 *previous = Arc::new(app_health);
             }
             changed
         });
-        ports.open(&replica, &config, &current.balancers);
+        ports.open(&state, &config, &current.balancers);
         previous = current;
         // Cancel-safe: watch channels and intervals keep their state.
         tokio::select! {
@@ -126,7 +127,7 @@ struct Ports {
 }
 
 impl Ports {
-    fn open(&mut self, replica: &Arc<Replica>, config: &Config, balancers: &BTreeMap<String, Arc<Balancer>>) {
+    fn open(&mut self, state: &Arc<Balancers>, config: &Config, balancers: &BTreeMap<String, Arc<Balancer>>) {
         while self.tasks.try_join_next().is_some() {}
         self.open.retain(|name, (settings, task)| {
             let same =
@@ -145,7 +146,7 @@ impl Ports {
                 | BalancerKind::Haproxy(_)
                 | BalancerKind::Nginx { .. } => traffic_address(config.traffic_address, port),
             };
-            let task = self.tasks.spawn(serve(replica.clone(), name.clone(), settings.clone(), address));
+            let task = self.tasks.spawn(serve(state.clone(), name.clone(), settings.clone(), address));
             self.open.insert(name.clone(), (settings.clone(), task));
         }
     }
@@ -156,16 +157,16 @@ fn traffic_address(traffic: Option<IpAddr>, port: u16) -> SocketAddr {
     (traffic.unwrap_or(Ipv6Addr::UNSPECIFIED.into()), port).into()
 }
 
-async fn serve(replica: Arc<Replica>, name: String, settings: Arc<Balancer>, address: SocketAddr) {
+async fn serve(state: Arc<Balancers>, name: String, settings: Arc<Balancer>, address: SocketAddr) {
     let result = match &settings.kind {
-        BalancerKind::AgentCheck { .. } => serve_agent_checks(&replica, &settings, address).await,
+        BalancerKind::AgentCheck { .. } => serve_agent_checks(&state, &settings, address).await,
         BalancerKind::TcpCheck { closes_on_drain, .. } => match settings.apps.first() {
-            Some(app) => listen_while_healthy(&replica, app, *closes_on_drain, address).await,
+            Some(app) => listen_while_healthy(&state, app, *closes_on_drain, address).await,
             None => return,
         },
         BalancerKind::Envoy { .. } => match sockets::listen(address).await {
             Ok((listener, is_open)) => {
-                let serving = envoy::serve::run(listener, replica, name.clone());
+                let serving = envoy::serve::run(listener, state, name.clone());
                 is_open.hold_during(serving).await.map_err(std::io::Error::other)
             }
             Err(err) => Err(err),
@@ -179,12 +180,12 @@ async fn serve(replica: Arc<Replica>, name: String, settings: Arc<Balancer>, add
 
 /// Keeps a TCP check port open while the app is serving and closed otherwise, so that checks are refused immediately.
 async fn listen_while_healthy(
-    replica: &Replica,
+    state: &Balancers,
     app: &AppName,
     closes_on_drain: bool,
     address: SocketAddr,
 ) -> std::io::Result<()> {
-    let mut app_health = replica.app_health.subscribe();
+    let mut app_health = state.app_health.subscribe();
     loop {
         let is_healthy =
             |app_health: &Arc<AppHealthMap>| should_listen(app_health.get(app).copied(), closes_on_drain);
@@ -216,7 +217,7 @@ fn should_listen(health: Option<AppHealth>, closes_on_drain: bool) -> bool {
 }
 
 async fn serve_agent_checks(
-    replica: &Arc<Replica>,
+    state: &Arc<Balancers>,
     settings: &Arc<Balancer>,
     address: SocketAddr,
 ) -> std::io::Result<()> {
@@ -227,21 +228,19 @@ async fn serve_agent_checks(
         while checks.try_join_next().is_some() {}
         let Ok(permit) = permits.clone().acquire_owned().await else { return Ok(()) };
         let (stream, peer) = listener.accept().await?;
-        let (replica, settings) = (replica.clone(), settings.clone());
+        let (state, settings) = (state.clone(), settings.clone());
         checks.spawn(async move {
             let _permit = permit;
             // Errors are ignored, because the balancer repeats an aborted check.
-            let _gone = tokio::time::timeout(
-                CHECK_TIMEOUT,
-                handle_agent_check(&replica, &settings, stream, peer.ip()),
-            )
-            .await;
+            let _gone =
+                tokio::time::timeout(CHECK_TIMEOUT, handle_agent_check(&state, &settings, stream, peer.ip()))
+                    .await;
         });
     }
 }
 
 async fn handle_agent_check(
-    replica: &Replica,
+    state: &Balancers,
     settings: &Balancer,
     mut stream: TcpStream,
     source: IpAddr,
@@ -253,15 +252,15 @@ async fn handle_agent_check(
             app.filter(|app| settings.apps.is_empty() || settings.apps.contains(app))
         }
     };
-    let health = app.as_ref().and_then(|app| replica.app_health.borrow().get(app).copied());
+    let health = app.as_ref().and_then(|app| state.app_health.borrow().get(app).copied());
     let response = match app {
-        Some(_) => agent_check_response(health, weight(replica)),
+        Some(_) => agent_check_response(health, weight(state)),
         None => NO_SUCH_APP.to_owned(),
     };
     stream.write_all(response.as_bytes()).await?;
     stream.shutdown().await?;
     if let Some(app) = app {
-        replica.agent_check_clients.record(&app, source, health, Instant::now());
+        state.agent_check_clients.record(&app, source, health, Instant::now());
     }
     // Closing with unread data would reset the connection, and the response could be lost.
     let _ignored = tokio::time::timeout(LINGER, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await;
@@ -298,8 +297,14 @@ fn agent_check_response(health: Option<AppHealth>, weight: u32) -> String {
     }
 }
 
-fn weight(replica: &Replica) -> u32 {
-    replica.fleet.borrow().members.get(&replica.me()).map_or(100, |member| member.weight.clamp(1, 100))
+fn weight(state: &Balancers) -> u32 {
+    state
+        .replica
+        .fleet
+        .borrow()
+        .members
+        .get(&state.replica.me())
+        .map_or(100, |member| member.weight.clamp(1, 100))
 }
 
 /// For each source address, the time of its last agent check for an app and the health that it received.

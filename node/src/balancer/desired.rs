@@ -15,7 +15,7 @@ use flotilla_spec::{AppName, Listen, Protocol, ProxyMode};
 
 use crate::{
     certificates::challenge,
-    coordinator::observed::{ObservedNode, ObservedState, Readiness},
+    cluster::observed::{ObservedNode, ObservedState, Readiness},
 };
 
 /// Largest weight of an endpoint, which is HAProxy's limit.

@@ -11,8 +11,10 @@ use std::fmt::Write as _;
 use flotilla_spec::ProxyMode;
 use serde_json::{Value, json};
 
-use super::desired::{Endpoint, EndpointState, Service};
-use crate::api::convert::protocol_to_text;
+use super::{
+    convert::protocol_to_text,
+    desired::{Endpoint, EndpointState, Service},
+};
 
 mod prometheus;
 

@@ -24,6 +24,7 @@ use super::{
     export,
     status::{ObservedState, Server, SyncOutcome},
 };
+use crate::config::NginxConfig;
 
 /// Hint that is appended to permission errors, for nodes that do not run as root.
 const PERMISSIONS_HINT: &str =
@@ -33,19 +34,6 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for new workers after SIGHUP.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-/// The `[nginx]` section of node.toml: an nginx on the node's host. It is local configuration, so that the programs a
-/// node runs and the files it writes cannot be set over the network.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NginxConfig {
-    pub program: PathBuf,
-    /// The main configuration file, which includes `upstreams` in its `stream` block.
-    pub config: PathBuf,
-    /// The configuration file that the node writes.
-    pub upstreams: PathBuf,
-    /// Where nginx writes its process id.
-    pub pid: PathBuf,
-}
 
 /// The configuration that the running workers were loaded with.
 #[derive(Debug, Default)]

@@ -12,7 +12,7 @@ use flotilla_spec::AppName;
 use tokio::{sync::watch, time::Instant};
 
 use super::desired::{Endpoint, EndpointState, Service};
-use crate::coordinator::observed::ObservedBalancer;
+use crate::cluster::observed::ObservedBalancer;
 
 /// Status of one balancer, as observed by this leader in its current term.
 #[derive(Clone, Debug, Default)]

@@ -9,13 +9,8 @@ use std::{collections::BTreeMap, sync::Arc};
 use flotilla_raft_store::{Balancer, BalancerKind, Fleet, NodeId};
 use tokio::sync::Mutex;
 
-use super::{
-    desired::Service,
-    haproxy,
-    nginx::{self, NginxConfig},
-    status::SyncOutcome,
-};
-use crate::{api::convert, raft::replica::Replica};
+use super::{convert, desired::Service, haproxy, nginx, status::SyncOutcome};
+use crate::{config::NginxConfig, raft::replica::Replica};
 
 /// Why a sync did not start or did not finish.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use std::{path::PathBuf, sync::Arc};
 use flotilla_raft_store::{CertificateChange, Change, Fleet, OrderChange};
 use tokio::sync::Mutex;
 
-use crate::{config::Config, raft::replica::Replica, security};
+use crate::{certificates::RoutesTo, config::Config, raft::replica::Replica, security};
 
 mod account;
 mod dns;
@@ -26,12 +26,13 @@ const FILE_BYTES_MAX: u64 = 4 << 20;
 pub(super) struct AcmeClient {
     pub(super) replica: Arc<Replica>,
     config: Arc<Config>,
+    routes_to: RoutesTo,
     account: Mutex<Option<account::AccountSession>>,
 }
 
 impl AcmeClient {
-    pub(super) fn new(replica: Arc<Replica>, config: Arc<Config>) -> Self {
-        Self { replica, config, account: Mutex::default() }
+    pub(super) fn new(replica: Arc<Replica>, config: Arc<Config>, routes_to: RoutesTo) -> Self {
+        Self { replica, config, routes_to, account: Mutex::default() }
     }
 
     /// Reads a fleet secret or a local file, depending on the form of `name`.
@@ -40,7 +41,7 @@ impl AcmeClient {
             let sealed = fleet.trust.as_ref().and_then(|trust| trust.secrets.get(secret));
             let sealed =
                 sealed.ok_or_else(|| Failure::temporary(format!("there is no secret `{secret}`")))?;
-            return Ok(security::unseal(fleet, sealed)?);
+            return Ok(self.replica.credentials.unseal(fleet, sealed)?);
         }
         let path = match name.contains('/') {
             true => PathBuf::from(name),

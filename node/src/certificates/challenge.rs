@@ -14,6 +14,7 @@ use flotilla_raft_store::{Assignment, Desired, Fleet, GenerationId, NodeId, Orig
 use flotilla_spec::{Acme, AppName, AppSpec, ChallengeKind, Listen, Protocol, ProxyMode};
 
 use super::desired;
+use crate::security::app_certificates;
 
 /// How long a challenge port is open before validation is requested, so that health checks can mark the nodes up.
 /// HAProxy's defaults (`inter 2s rise 2`) take four seconds. Slower checks pass in time for the next order.
@@ -143,7 +144,7 @@ pub(super) fn apps_to_route(fleet: &Fleet, host: &str, port: u16) -> Vec<AppName
         let serving = || fleet.generations.get(&((*name).clone(), app.serving?));
         !app.deleted
             && has_port(&app.spec)
-            && desired::required_hosts(&app.spec).any(|(needed, _)| needed == host)
+            && app_certificates::required_hosts(&app.spec).any(|(needed, _)| needed == host)
             && !serving().is_some_and(|serving| has_port(&serving.spec))
     });
     waiting.map(|(name, _)| name.clone()).collect()
@@ -163,8 +164,7 @@ pub(super) fn is_routed(
         return false;
     };
     let mut managed = fleet.balancers.iter().filter(|(_, balancer)| {
-        crate::balancer::is_managed(&balancer.kind)
-            && (balancer.apps.is_empty() || balancer.apps.contains(app))
+        balancer.kind.is_managed() && (balancer.apps.is_empty() || balancer.apps.contains(app))
     });
     open_for >= BALANCER_TIMEOUT
         || open_for >= HEALTH_CHECK_DELAY && managed.all(|(name, _)| is_ready_at(name))

@@ -4,65 +4,16 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use flotilla_proxy::certificate::{
-    select::{Candidate, Fit, Kind, Request, Validity, rank},
+    select::{Candidate, Fit, Request, Validity, rank},
     store::wildcard_of,
 };
 use flotilla_raft_store::{Certificate, Desired, Fleet, GenerationId, NodeId, Origin, Timestamp};
-use flotilla_spec::{AppName, AppSpec, Listen};
+use flotilla_spec::{AppName, AppSpec};
 
-/// Suffix for the name of an internal certificate whose host name is taken by another kind of certificate. It is not
-/// valid in the name of an import.
-pub(super) const INTERNAL_SUFFIX: &str = "~internal";
+use crate::security::app_certificates::{INTERNAL_SUFFIX, host_groups, kind_of, required_hosts};
 
 /// Lower-case hosts, each with the kind of certificate that an app requests for it.
 pub(super) type DesiredCertificates = BTreeSet<(String, Origin)>;
-
-/// The host of a certificate that the fleet stores under this name.
-pub(crate) fn host_of_name(name: &str) -> &str {
-    name.strip_suffix(INTERNAL_SUFFIX).unwrap_or(name)
-}
-
-/// The apps for which the fleet issues the certificate of this name.
-pub(crate) fn requested_by<'a>(fleet: &'a Fleet, name: &'a str) -> impl Iterator<Item = &'a AppName> {
-    let specs = fleet.apps.values().filter(|app| !app.deleted).flat_map(|app| fleet.specs_in_use(app));
-    specs
-        .filter(|spec| required_hosts(spec).any(|(host, _)| host == host_of_name(name)))
-        .map(|spec| &spec.name)
-}
-
-/// Returns the issuer of a listener's certificates, or `None` if the fleet does not issue them.
-pub(crate) fn origin_of(listen: &Listen) -> Option<Origin> {
-    let tls = listen.tls.as_ref()?;
-    match (tls.acme, tls.internal) {
-        (true, _) => Some(Origin::Ordered),
-        (false, true) => Some(Origin::Internal),
-        (false, false) => None,
-    }
-}
-
-/// Returns a listener's hosts as they appear in certificates: in lower case, without a trailing dot or IPv6 brackets.
-pub(crate) fn hosts_of(listen: &Listen) -> impl Iterator<Item = String> {
-    listen.hosts.iter().map(|host| host.trim_end_matches('.').trim_matches(['[', ']']).to_ascii_lowercase())
-}
-
-/// The name of an app in the client certificate that it presents to its targets.
-pub(crate) fn client_identity(app: &AppName) -> String {
-    format!("{app}.app.internal")
-}
-
-/// The hosts that the fleet gets certificates for: one group for each listener, and one for the app's identity.
-pub(super) fn host_groups(spec: &AppSpec) -> impl Iterator<Item = (Vec<String>, Origin)> + '_ {
-    let listeners = spec
-        .listen
-        .iter()
-        .filter_map(|listen| origin_of(listen).map(|origin| (hosts_of(listen).collect(), origin)));
-    let has_identity = spec.upstream.tls.as_ref().is_some_and(|tls| tls.enabled && tls.internal);
-    listeners.chain(has_identity.then(|| (vec![client_identity(&spec.name)], Origin::Internal)))
-}
-
-pub(super) fn required_hosts(spec: &AppSpec) -> impl Iterator<Item = (String, Origin)> + '_ {
-    host_groups(spec).flat_map(|(hosts, origin)| hosts.into_iter().map(move |host| (host, origin)))
-}
 
 /// Returns the certificates needed by all apps, for both the serving and the desired specs.
 pub(super) fn for_fleet(fleet: &Fleet) -> DesiredCertificates {
@@ -75,14 +26,6 @@ pub(crate) fn request_of(origin: Origin) -> Request {
         Origin::Imported => Request::Any,
         Origin::Ordered => Request::Acme,
         Origin::Internal => Request::Internal,
-    }
-}
-
-pub(crate) fn kind_of(origin: Origin) -> Kind {
-    match origin {
-        Origin::Imported => Kind::Imported,
-        Origin::Ordered => Kind::Acme,
-        Origin::Internal => Kind::Internal,
     }
 }
 

@@ -12,7 +12,7 @@ use rcgen::{
 use tracing::info;
 
 use super::{acme::propose, plan::SigningJob};
-use crate::{host::clock, raft::replica::Replica, security};
+use crate::{host::clock, raft::replica::Replica, security::Credentials};
 
 /// How far `notBefore` of a leaf certificate is backdated, to tolerate clock skew.
 const BACKDATE: Duration = Duration::from_secs(24 * 3600);
@@ -30,12 +30,13 @@ const COMMON_NAME_BYTES_MAX: usize = 64;
 /// Signs certificates and stores them in the fleet. The first call creates the CA.
 pub(super) async fn sign(replica: &Replica, jobs: &[SigningJob]) -> anyhow::Result<()> {
     if replica.fleet().root.is_none() {
-        propose(replica, CertificateChange::Found(create_root(&replica.fleet())?)).await?;
+        propose(replica, CertificateChange::Found(create_root(&replica.credentials, &replica.fleet())?))
+            .await?;
     }
     for batch in jobs.chunks(BATCH_SIZE) {
-        let (fleet, batch) = (replica.fleet(), batch.to_vec());
+        let (credentials, fleet, batch) = (replica.credentials.clone(), replica.fleet(), batch.to_vec());
         let supports_batches = fleet.supported_schema_version() >= SchemaVersion::V0_3;
-        let certificates = tokio::task::spawn_blocking(move || issue(&fleet, batch)).await??;
+        let certificates = tokio::task::spawn_blocking(move || issue(&credentials, &fleet, batch)).await??;
         if supports_batches {
             propose(replica, CertificateChange::PutAll { certificates }).await?;
             continue;
@@ -48,17 +49,21 @@ pub(super) async fn sign(replica: &Replica, jobs: &[SigningJob]) -> anyhow::Resu
     Ok(())
 }
 
-fn create_root(fleet: &Fleet) -> anyhow::Result<Root> {
+fn create_root(credentials: &Credentials, fleet: &Fleet) -> anyhow::Result<Root> {
     let key = KeyPair::generate()?;
     let mut params = ca_params(&format!("flotilla {}, for its apps", fleet.cluster.name));
     set_validity(&mut params, ROOT_BACKDATE, ROOT_LIFETIME);
     let certificate = params.self_signed(&key)?.pem();
-    Ok(Root { certificate, key: security::seal_content(fleet, key.serialize_pem().as_bytes())? })
+    Ok(Root { certificate, key: credentials.seal_content(fleet, key.serialize_pem().as_bytes())? })
 }
 
-fn issue(fleet: &Fleet, batch: Vec<SigningJob>) -> anyhow::Result<Vec<(String, Certificate)>> {
+fn issue(
+    credentials: &Credentials,
+    fleet: &Fleet,
+    batch: Vec<SigningJob>,
+) -> anyhow::Result<Vec<(String, Certificate)>> {
     let root = fleet.root.as_ref().context("the internal CA is missing")?;
-    let data_key = security::own_data_key(fleet)?;
+    let data_key = credentials.own_data_key(fleet)?;
     let signer = KeyPair::from_pem(&String::from_utf8(data_key.open(&root.key)?)?)?;
     let issuer = Issuer::new(ca_params(&common_name(root)?), signer);
     let issue = |SigningJob { host, name }| {

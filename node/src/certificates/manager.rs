@@ -18,13 +18,16 @@ use tokio::{
 use tracing::warn;
 
 use super::{
+    RoutesTo,
     acme::{self, AcmeClient, RenewalInfo},
-    desired::{self, DesiredCertificates, INTERNAL_SUFFIX},
+    desired::{self, DesiredCertificates},
     internal,
     plan::{CertificateValidity, ClockReadings, PlanInputs, SigningJob, Step, plan},
     timestamp,
 };
-use crate::{config::Config, host::clock, raft::replica::Replica};
+use crate::{
+    config::Config, host::clock, raft::replica::Replica, security::app_certificates::INTERNAL_SUFFIX,
+};
 
 /// How often to plan when nothing has changed. Backoffs and certificates expire without any event.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -42,7 +45,11 @@ const ALL_TASKS_MAX: usize = 250;
 const CONTACT_RETRY_BOUNDS: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(24 * 3600));
 
 /// Runs the certificate manager. The task runs on every node, but is active only on the leader.
-pub(crate) async fn run(replica: Arc<Replica>, config: Arc<Config>) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    replica: Arc<Replica>,
+    config: Arc<Config>,
+    routes_to: RoutesTo,
+) -> anyhow::Result<()> {
     let mut fleet = replica.fleet.clone();
     let mut interval = tokio::time::interval(INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -64,7 +71,9 @@ pub(crate) async fn run(replica: Arc<Replica>, config: Arc<Config>) -> anyhow::R
         manager = match (term, manager) {
             (None, _) => None,
             (Some(term), Some(manager)) if manager.term == term => Some(manager),
-            (Some(term), _) => Some(Manager::new(term, AcmeClient::new(replica.clone(), config.clone()))),
+            (Some(term), _) => {
+                Some(Manager::new(term, AcmeClient::new(replica.clone(), config.clone(), routes_to.clone())))
+            }
         };
         let started = Instant::now();
         if let Some(manager) = &mut manager {

@@ -8,8 +8,9 @@ use flotilla_spec::ChallengeKind;
 
 use super::{
     acme::{Cause, Failure},
-    desired::{self, DesiredCertificates, INTERNAL_SUFFIX},
+    desired::{self, DesiredCertificates},
 };
+use crate::security::app_certificates::INTERNAL_SUFFIX;
 
 const HOUR_MS: u64 = 3_600_000;
 /// Minimum time between the issuance of a certificate and its renewal, indexed by the number of consecutive early

@@ -12,7 +12,7 @@ use flotilla_spec::{AppSpec, Certificate, Listen};
 use serde_json::Value;
 
 use super::desired;
-use crate::security::PREFIX;
+use crate::security::{PREFIX, app_certificates};
 
 /// The fleet's certificates at one point in time, indexed for selection as on the nodes.
 pub(super) struct Catalog<'a> {
@@ -39,7 +39,8 @@ impl<'a> Catalog<'a> {
     pub(super) fn new(fleet: &'a Fleet, now: i64) -> Self {
         let store = Store::default();
         for (name, certificate) in &fleet.certificates {
-            let entry = Entry::new(name, desired::kind_of(certificate.origin), &certificate.chain, &[]);
+            let entry =
+                Entry::new(name, app_certificates::kind_of(certificate.origin), &certificate.chain, &[]);
             entry.into_iter().for_each(|entry| store.insert(entry));
         }
         Self { fleet, store, now }
@@ -142,10 +143,10 @@ impl<'a> Catalog<'a> {
             has_files: origin == Origin::Imported,
         };
         let mut all: Vec<_> =
-            desired::required_hosts(spec).map(|(host, origin)| by_request(host, origin)).collect();
-        for listen in spec.listen.iter().filter(|listen| desired::origin_of(listen).is_none()) {
+            app_certificates::required_hosts(spec).map(|(host, origin)| by_request(host, origin)).collect();
+        for listen in spec.listen.iter().filter(|listen| app_certificates::origin_of(listen).is_none()) {
             let Some(tls) = &listen.tls else { continue };
-            all.extend(desired::hosts_of(listen).map(|host| match &tls.certificate[..] {
+            all.extend(app_certificates::hosts_of(listen).map(|host| match &tls.certificate[..] {
                 [] => by_request(host, Origin::Imported),
                 listed => self.select_from_listed(app, host, listed),
             }));
@@ -190,7 +191,8 @@ impl HostSelection<'_> {
 
 /// Whether a TLS listener specifies no certificate, and so may serve any available one.
 fn accepts_any_certificate(listen: &Listen) -> bool {
-    desired::origin_of(listen).is_none() && listen.tls.as_ref().is_some_and(|tls| tls.certificate.is_empty())
+    app_certificates::origin_of(listen).is_none()
+        && listen.tls.as_ref().is_some_and(|tls| tls.certificate.is_empty())
 }
 
 /// Returns the certificate names referenced anywhere in a spec, given as JSON.

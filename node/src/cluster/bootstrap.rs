@@ -18,13 +18,13 @@ use std::{
 use flotilla_api::v1::{self, cluster_client::ClusterClient, fleet_client::FleetClient};
 use flotilla_raft_store::Identity;
 use futures_util::future::join_all;
-use tokio::{sync::oneshot, time::Instant};
+use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use crate::{
+    cluster::handle::{MembershipHandle, MembershipRequest},
     error::ApiError,
-    node::{MembershipRequest, NodeContext},
-    raft::peer,
+    raft::peer::Connector,
     security::{BootstrapAdmin, BootstrapResult},
 };
 
@@ -236,22 +236,22 @@ pub(crate) enum InitOutcome {
 
 /// Creates a cluster, or joins the one that another node creates concurrently.
 pub(crate) async fn init(
-    shared: &NodeContext,
+    membership: &MembershipHandle,
     name: String,
     admin: Option<BootstrapAdmin>,
 ) -> Result<InitOutcome, ApiError> {
-    let member = shared.replica.borrow().as_ref().map(|replica| replica.identity.clone());
-    let was_member = shared.was_member.load(Ordering::Relaxed);
+    let member = membership.replica.borrow().as_ref().map(|replica| replica.identity.clone());
+    let was_member = membership.was_member.load(Ordering::Relaxed);
     let skip_election = was_member || member.is_some();
-    if let Some(identity) = member.filter(|_| !was_member && shared.bootstrap.joined_concurrent_init()) {
+    if let Some(identity) = member.filter(|_| !was_member && membership.bootstrap.joined_concurrent_init()) {
         return Ok(InitOutcome::Joined(identity));
     }
     let mut unreachable = Vec::new();
-    let me = BootstrapTicket { number: rand::random(), address: shared.config.cluster_advertise.clone() };
+    let me = BootstrapTicket { number: rand::random(), address: membership.config.cluster_advertise.clone() };
     // Held until this function returns, so that other nodes wait for this one.
-    let _guard = (!skip_election).then(|| shared.bootstrap.register(&me));
+    let _guard = (!skip_election).then(|| membership.bootstrap.register(&me));
     if !skip_election {
-        match tokio::time::timeout(INIT_TIMEOUT, run_election(shared, &me, &name)).await {
+        match tokio::time::timeout(INIT_TIMEOUT, run_election(membership, &me, &name)).await {
             Ok(Ok(ElectionOutcome::Won { unreachable: others })) => unreachable = others,
             Ok(Ok(ElectionOutcome::Joined(identity))) => return Ok(InitOutcome::Joined(identity)),
             Ok(Err(error)) => return Err(error),
@@ -259,7 +259,7 @@ pub(crate) async fn init(
         }
     }
     let (identity, credentials) =
-        send_membership_request(shared, |reply| MembershipRequest::Init { name, admin, reply }).await?;
+        membership.request(|reply| MembershipRequest::Init { name, admin, reply }).await?;
     Ok(InitOutcome::Created { identity, credentials, unreachable })
 }
 
@@ -272,26 +272,26 @@ enum ElectionOutcome {
 }
 
 async fn run_election(
-    shared: &NodeContext,
+    membership: &MembershipHandle,
     me: &BootstrapTicket,
     name: &str,
 ) -> Result<ElectionOutcome, ApiError> {
-    let mut replica = shared.replica.clone();
+    let mut replica = membership.replica.clone();
     let outcome = async {
         loop {
-            let seeds = shared.config.join.iter().filter(|seed| **seed != me.address).cloned().collect();
-            let query = |address: String| async move { send_ticket(&address, me, name).await.ok() };
-            match run_rounds(&shared.bootstrap, me, seeds, query).await {
+            let seeds = membership.config.join.iter().filter(|seed| **seed != me.address).cloned().collect();
+            let query = |address: String| async move {
+                send_ticket(&membership.connector, &address, me, name).await.ok()
+            };
+            match run_rounds(&membership.bootstrap, me, seeds, query).await {
                 Decision::Create { unreachable } => return Ok(ElectionOutcome::Won { unreachable }),
                 Decision::Join { address, name_matches: false } => {
                     return Err(ApiError::SeedInOtherCluster { address });
                 }
                 Decision::Join { address, name_matches: true } => {
-                    match send_membership_request(shared, |reply| MembershipRequest::Join {
-                        addresses: vec![address],
-                        reply,
-                    })
-                    .await
+                    match membership
+                        .request(|reply| MembershipRequest::Join { addresses: vec![address], reply })
+                        .await
                     {
                         Ok(identity) => return Ok(ElectionOutcome::Joined(identity)),
                         // The cluster has no leader yet, or this node has just joined in the background (handled below).
@@ -315,19 +315,14 @@ async fn run_election(
     }
 }
 
-/// Sends a request to the node's main loop, which handles one at a time, and waits for the result.
-pub(crate) async fn send_membership_request<T>(
-    shared: &NodeContext,
-    request: impl FnOnce(oneshot::Sender<Result<T, ApiError>>) -> MembershipRequest,
-) -> Result<T, ApiError> {
-    let (reply, response) = oneshot::channel();
-    let stopping = || ApiError::Stopping("it no longer accepts requests".to_owned());
-    shared.requests.send(request(reply)).await.map_err(|_| stopping())?;
-    response.await.map_err(|_| stopping())?
-}
-
-async fn send_ticket(address: &str, me: &BootstrapTicket, name: &str) -> Result<BootstrapReply, Status> {
-    let channel = peer::channel(address)
+async fn send_ticket(
+    connector: &Connector,
+    address: &str,
+    me: &BootstrapTicket,
+    name: &str,
+) -> Result<BootstrapReply, Status> {
+    let channel = connector
+        .channel(address)
         .map_err(|_| Status::invalid_argument("invalid address: expected host:port"))?;
     let ticket = v1::Lot { number: me.number, address: me.address.clone() };
     let request = v1::DrawRequest { lot: Some(ticket), name: name.to_owned() };

@@ -14,12 +14,13 @@ use tonic::{Code, Status};
 use tracing::{info, warn};
 
 use crate::{
-    api::convert,
-    cluster::rejoin::Rejoin,
-    config::Config,
+    cluster::{
+        convert,
+        handle::{MembershipHandle, MembershipRequest},
+        rejoin::Rejoin,
+    },
     error::ApiError,
-    node::{MembershipRequest, NodeContext},
-    raft::peer,
+    raft::peer::Connector,
     security,
 };
 
@@ -32,16 +33,19 @@ const RETRY_MAX: Duration = Duration::from_secs(5);
 const REQUEST_FILE: &str = "join-request";
 
 /// Joins the configured cluster, and retries until it exists and admits this node.
-pub(crate) async fn until_joined(shared: NodeContext, stop: CancellationToken) -> anyhow::Result<()> {
-    let mut replica = shared.replica.clone();
+pub(crate) async fn until_joined(
+    membership: MembershipHandle,
+    stop: CancellationToken,
+) -> anyhow::Result<()> {
+    let mut replica = membership.replica.clone();
     let mut backoff = RETRY;
     let mut last_error = String::new();
-    info!(members = ?shared.config.join, "waiting for a cluster: retrying these members until one admits this node");
+    info!(members = ?membership.config.join, "waiting for a cluster: retrying these members until one admits this node");
     while replica.borrow_and_update().is_none() {
         let (reply, response) = oneshot::channel();
-        let request = MembershipRequest::Join { addresses: shared.config.join.clone(), reply };
+        let request = MembershipRequest::Join { addresses: membership.config.join.clone(), reply };
         let attempt = async {
-            shared.requests.send(request).await.ok()?;
+            membership.requests.send(request).await.ok()?;
             response.await.ok()
         };
         // Cancel-safe: a request that was sent is handled whether or not the response is read.
@@ -70,14 +74,14 @@ pub(crate) async fn until_joined(shared: NodeContext, stop: CancellationToken) -
 
 /// Requests admission from each address in turn. The error lists the failure of every address.
 pub(crate) async fn request_admission(
-    config: &Arc<Config>,
+    MembershipHandle { config, connector, .. }: &MembershipHandle,
     addresses: &[String],
 ) -> Result<Identity, ApiError> {
     let failed = |err: anyhow::Error| ApiError::JoinFailed(format!("{err:#}"));
     let rejoin = Rejoin::read(&config.data_dir).map_err(failed)?;
     let rejoining = rejoin.map(|rejoin| rejoin.to_pb(&config.data_dir)).transpose().map_err(failed)?;
     // A rejoining node authenticates with its certificate; its original join token has been used up.
-    let token = match rejoining.is_some() && security::identity().is_some() {
+    let token = match rejoining.is_some() && connector.credentials.identity().is_some() {
         true => None,
         false => security::join_token(config).map_err(failed)?,
     };
@@ -93,9 +97,9 @@ pub(crate) async fn request_admission(
     };
     let mut errors = Vec::new();
     for address in addresses {
-        match send_admit(address, token.as_ref(), request.clone()).await {
+        match send_admit(connector, address, token.as_ref(), request.clone()).await {
             Ok(reply) => {
-                security::install_join_certificate(config, &reply).map_err(failed)?;
+                connector.credentials.install_join_certificate(config, &reply).map_err(failed)?;
                 return Ok(Identity {
                     cluster: ClusterId(reply.cluster_id),
                     cluster_name: reply.cluster_name,
@@ -133,6 +137,7 @@ fn is_final_rejection(status: &Status) -> bool {
 
 /// Sends an `Admit` request. A join token is sent only to a server whose certificate chains to the CA that the token pins.
 async fn send_admit(
+    connector: &Connector,
     address: &str,
     token: Option<&Token>,
     request: v1::AdmitRequest,
@@ -140,9 +145,9 @@ async fn send_admit(
     let channel = match token {
         Some(token) => {
             let tls = token.client_config().map_err(|err| Status::internal(err.to_string()))?;
-            peer::channel_with_tls(address, Some(Arc::new(tls)))
+            connector.channel_with_tls(address, Some(Arc::new(tls)))
         }
-        None => peer::channel(address),
+        None => connector.channel(address),
     };
     let channel = channel.map_err(|_| Status::invalid_argument("invalid address: expected host:port"))?;
     let mut client = ClusterClient::new(channel);

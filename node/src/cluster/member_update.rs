@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use tracing::{debug, info};
 
 use crate::{
-    api::convert,
+    cluster::convert,
     raft::{peer, replica::Replica},
 };
 
@@ -49,7 +49,7 @@ pub(crate) async fn run(replica: Arc<Replica>, seeds: Vec<String>) -> anyhow::Re
                     let since = *duplicate_since.get_or_insert_with(Instant::now);
                     anyhow::ensure!(
                         since.elapsed() < replica.heartbeat * DUPLICATE_GRACE_HEARTBEATS,
-                        duplicate_identity_error(&replica)
+                        replica.duplicate_identity_error()
                     );
                 }
                 let is_updated = |fleet: &Arc<Fleet>| {
@@ -88,16 +88,6 @@ enum AnnounceOutcome {
     Failed,
 }
 
-/// Returns the fatal error message for a process whose node id is already in use by another process.
-pub(crate) fn duplicate_identity_error(replica: &Replica) -> String {
-    format!(
-        "another process is already running as node {} ({}) of this cluster: this data directory was copied from its \
-         host. Start this node with an empty data directory and a unique name, then join the cluster",
-        replica.identity.node_name,
-        replica.me()
-    )
-}
-
 async fn announce(replica: &Replica, seeds: &[String], member: Member) -> AnnounceOutcome {
     if replica.leader_term().is_some() {
         let change = Change::UpdateMember { node: replica.me(), member };
@@ -121,8 +111,8 @@ async fn announce(replica: &Replica, seeds: &[String], member: Member) -> Announ
         }
     }
     for seed in seeds {
-        if let Ok(channel) = peer::channel(seed) {
-            outcome = outcome.merge(send(PeerClient::new(channel), request(convert::ANY_NODE)).await);
+        if let Ok(channel) = replica.peers.connector.channel(seed) {
+            outcome = outcome.merge(send(PeerClient::new(channel), request(peer::ANY_NODE)).await);
         }
     }
     outcome

@@ -4,7 +4,7 @@
 //! The store is moved aside, and the leader replaces the old id with a new one that keeps the node's settings and apps.
 //! The decision is persisted before anything is moved, so a node that is killed midway resumes where it stopped.
 
-use std::{path::Path, time::Duration};
+use std::{path::Path, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use flotilla_api::v1::{self, fleet_client::FleetClient, peer_client::PeerClient, set_node_request::Action};
@@ -16,11 +16,16 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::{
-    api::convert,
-    cluster::join,
+    cluster::{
+        handle::{MembershipHandle, MembershipRequest},
+        join,
+    },
     host::data_dir,
-    node::{MembershipRequest, NodeContext},
-    raft::peer,
+    raft::{
+        consistency,
+        peer::{self, Connector},
+        replica::Replica,
+    },
 };
 
 const FILE: &str = "rejoin.json";
@@ -138,7 +143,7 @@ pub(crate) fn replaced_id(
 
 /// Joins under a new id, and retries until that succeeds.
 pub(crate) async fn until_rejoined(
-    shared: NodeContext,
+    membership: MembershipHandle,
     rejoin: Rejoin,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
@@ -148,12 +153,12 @@ pub(crate) async fn until_rejoined(
         // Cancel-safe: a request that was sent is handled whether or not the response is read.
         let response = tokio::select! {
             () = stop.cancelled() => return Ok(()),
-            response = attempt(&shared, &rejoin) => response?,
+            response = attempt(&membership, &rejoin) => response?,
         };
         match response {
             Ok(identity) => {
                 info!(cluster = %identity.cluster, node = %identity.node, before = rejoin.node, "rejoined as a new member");
-                return finish(&shared.config.data_dir);
+                return finish(&membership.config.data_dir);
             }
             Err(error) if error == last_error => {}
             Err(error) => {
@@ -174,35 +179,39 @@ fn finish(data_dir: &Path) -> anyhow::Result<()> {
     std::fs::remove_file(&path).with_context(|| format!("failed to remove {}", path.display()))
 }
 
-async fn attempt(shared: &NodeContext, rejoin: &Rejoin) -> anyhow::Result<Result<Identity, String>> {
-    let (address, status) = match find_cluster(rejoin, &shared.config.join).await {
+async fn attempt(membership: &MembershipHandle, rejoin: &Rejoin) -> anyhow::Result<Result<Identity, String>> {
+    let (address, status) = match find_cluster(&membership.connector, rejoin, &membership.config.join).await {
         Ok(found) => found,
         Err(error) => return Ok(Err(error)),
     };
     if status.nodes.iter().any(|node| SchemaVersion::of(&node.version) < SchemaVersion::V0_3)
         && let Some(old) = status.nodes.into_iter().find(|node| node.id == rejoin.node)
     {
-        return Ok(Err(remove_old_member(&address, old).await));
+        return Ok(Err(remove_old_member(&membership.connector, &address, old).await));
     }
     let (reply, response) = oneshot::channel();
     let request = MembershipRequest::Join { addresses: vec![address], reply };
-    shared.requests.send(request).await.ok().context("the node stopped")?;
+    membership.requests.send(request).await.ok().context("the node stopped")?;
     Ok(response.await.context("the node stopped")?.map_err(|refusal| refusal.to_string()))
 }
 
 /// Finds a member of the cluster to join. That cluster may have been recovered meanwhile, or have been abandoned in
 /// favor of the node's former cluster.
-async fn find_cluster(rejoin: &Rejoin, seeds: &[String]) -> Result<(String, v1::ClusterStatusReply), String> {
+async fn find_cluster(
+    connector: &Connector,
+    rejoin: &Rejoin,
+    seeds: &[String],
+) -> Result<(String, v1::ClusterStatusReply), String> {
     let more = seeds.iter().filter(|seed| !rejoin.addresses.contains(seed));
     let addresses: Vec<&String> = rejoin.addresses.iter().chain(more).collect();
-    let statuses = join_all(addresses.iter().map(|address| status_with_leader(address))).await;
+    let statuses = join_all(addresses.iter().map(|address| status_with_leader(connector, address))).await;
     let (mut recovered, mut former, mut errors) = (None, None, Vec::new());
     for (address, status) in addresses.into_iter().zip(statuses) {
         match status {
             Ok(status) if status.id == rejoin.cluster => return Ok((address.clone(), status)),
             // The node's former cluster may itself have been recovered from the one to join.
             Ok(status) if status.id == rejoin.former_cluster() => former = Some((address.clone(), status)),
-            Ok(status) if is_recovered_cluster(address, rejoin).await => {
+            Ok(status) if is_recovered_cluster(connector, address, rejoin).await => {
                 recovered = Some((address.clone(), status))
             }
             Ok(status) => {
@@ -214,9 +223,9 @@ async fn find_cluster(rejoin: &Rejoin, seeds: &[String]) -> Result<(String, v1::
     recovered.or(former).ok_or_else(|| errors.join("; "))
 }
 
-async fn status_with_leader(address: &str) -> Result<v1::ClusterStatusReply, String> {
+async fn status_with_leader(connector: &Connector, address: &str) -> Result<v1::ClusterStatusReply, String> {
     let mut client =
-        FleetClient::new(peer::channel(address).map_err(|_| "invalid address: expected host:port")?);
+        FleetClient::new(connector.channel(address).map_err(|_| "invalid address: expected host:port")?);
     let status =
         tokio::time::timeout(STATUS_TIMEOUT, client.cluster_status(v1::ClusterStatusRequest {})).await;
     let status = status.map_err(|_| "timed out")?.map_err(|status| status.message().to_owned())?.into_inner();
@@ -224,10 +233,10 @@ async fn status_with_leader(address: &str) -> Result<v1::ClusterStatusReply, Str
 }
 
 /// Whether the node at `address` belongs to a cluster that was recovered from the one to join.
-async fn is_recovered_cluster(address: &str, rejoin: &Rejoin) -> bool {
-    let Ok(channel) = peer::channel(address) else { return false };
+async fn is_recovered_cluster(connector: &Connector, address: &str, rejoin: &Rejoin) -> bool {
+    let Ok(channel) = connector.channel(address) else { return false };
     let envelope =
-        v1::Envelope { cluster_id: rejoin.cluster.clone(), from: rejoin.node, to: convert::ANY_NODE.0 };
+        v1::Envelope { cluster_id: rejoin.cluster.clone(), from: rejoin.node, to: peer::ANY_NODE.0 };
     let request = v1::RecallRequest { envelope: Some(envelope), ..v1::RecallRequest::default() };
     let reply = tokio::time::timeout(CALL_TIMEOUT, PeerClient::new(channel).recall(request)).await;
     matches!(reply, Ok(Ok(reply)) if reply.get_ref().successor.is_some())
@@ -235,12 +244,12 @@ async fn is_recovered_cluster(address: &str, rejoin: &Rejoin) -> bool {
 
 /// Removes the old id from a cluster with version 0.2 members, which cannot replace it in one step. Returns a message
 /// that says why the rejoin must wait.
-async fn remove_old_member(address: &str, old: v1::Node) -> String {
+async fn remove_old_member(connector: &Connector, address: &str, old: v1::Node) -> String {
     let waiting = format!("waiting for the removal of the old id {}", old.id);
     if old.drain.is_some_and(|drain| drain.leaves) {
         return waiting;
     }
-    let Ok(channel) = peer::channel(address) else { return format!("{address}: expected host:port") };
+    let Ok(channel) = connector.channel(address) else { return format!("{address}: expected host:port") };
     // Identify the member by its unique name: a numeric id could be the name of another member.
     let request = v1::SetNodeRequest {
         node: old.name,
@@ -259,12 +268,49 @@ async fn remove_old_member(address: &str, old: v1::Node) -> String {
 
 /// Whether one of the addresses belongs to a member of the same cluster that has a leader. Without one the node could
 /// not be readmitted, and its store, however damaged, may be the best remaining copy.
-pub(crate) async fn has_live_cluster(identity: &Identity, addresses: &[String]) -> bool {
-    let statuses = join_all(addresses.iter().map(|address| status_with_leader(address))).await;
+pub(crate) async fn has_live_cluster(
+    connector: &Connector,
+    identity: &Identity,
+    addresses: &[String],
+) -> bool {
+    let statuses = join_all(addresses.iter().map(|address| status_with_leader(connector, address))).await;
     statuses
         .into_iter()
         .flatten()
         .any(|status| status.id == identity.cluster.0 && status.health != "no quorum")
+}
+
+/// Runs the periodic consistency checks. Stops the node if it was removed from the cluster, and triggers a rejoin if
+/// its store must be set aside.
+pub(crate) async fn watch_consistency(
+    replica: Arc<Replica>,
+    membership: MembershipHandle,
+    removed: CancellationToken,
+) -> anyhow::Result<()> {
+    let transport = consistency::poll::GrpcTransport { replica: &replica, seeds: &membership.config.join };
+    let mut fleet = replica.fleet.clone();
+    let has_left = async { fleet.wait_for(|_| replica.has_left(replica.me())).await.map(drop) };
+    // Cancel-safe: either branch ends the membership, so the other future can be dropped.
+    let action = tokio::select! {
+        left = has_left => left.map(|()| consistency::Action::Removed)?,
+        action = consistency::watch(&replica, &transport) => action,
+    };
+    match action {
+        consistency::Action::Rejoin(destination) => {
+            membership
+                .requests
+                .send(MembershipRequest::Rejoin { destination })
+                .await
+                .ok()
+                .context("the node stopped")?;
+        }
+        consistency::Action::Removed => removed.cancel(),
+        consistency::Action::Duplicate => anyhow::bail!(replica.duplicate_identity_error()),
+        consistency::Action::None
+        | consistency::Action::Resume { .. }
+        | consistency::Action::StepDown { .. } => {}
+    }
+    std::future::pending().await
 }
 
 #[cfg(test)]

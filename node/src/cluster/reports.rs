@@ -15,18 +15,18 @@ use imbl::ordmap::DiffItem;
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
-    coordinator::observed::{
+    cluster::observed::{
         Baseline, GenerationReport, Generations, NodeLoad, ObservedNode, ObservedState, Readiness,
     },
-    raft::disk::DiskStatus,
+    raft::{
+        disk::DiskStatus,
+        liveness::{Heartbeat, Liveness},
+    },
 };
 
 mod events;
 
 use events::EventDetector;
-
-/// Heartbeats a node may miss before it counts as down.
-const MISSED_HEARTBEATS_MAX: u32 = 3;
 
 /// A report of one node, as it is sent to the leader.
 #[derive(Clone, Debug, PartialEq)]
@@ -83,8 +83,7 @@ impl GenerationReports {
 }
 
 pub(crate) struct Reports {
-    /// How long a node may go without reporting before it counts as down.
-    report_timeout: Duration,
+    pub(crate) liveness: Arc<Liveness>,
     latest: Mutex<BTreeMap<NodeId, ReceivedReport>>,
     events: Mutex<EventDetector>,
     /// When this node became the leader; `None` if it is not the leader.
@@ -94,7 +93,7 @@ pub(crate) struct Reports {
 
 struct ReceivedReport {
     at: Instant,
-    /// Since when the node has reported without a gap longer than `report_timeout`.
+    /// Since when the node has reported without a gap that counts as down.
     live_since: Instant,
     /// The last report. Its generations are stored separately, in `generations`.
     report: Report,
@@ -102,9 +101,9 @@ struct ReceivedReport {
 }
 
 impl Reports {
-    pub(crate) fn new(heartbeat: Duration) -> Self {
+    pub(crate) fn new(liveness: Arc<Liveness>) -> Self {
         Self {
-            report_timeout: heartbeat * MISSED_HEARTBEATS_MAX,
+            liveness,
             latest: Mutex::default(),
             events: Mutex::default(),
             leader_since: Mutex::default(),
@@ -120,7 +119,7 @@ impl Reports {
         if previous.is_some_and(|previous| previous.report.sequence >= report.sequence) {
             return true;
         }
-        let still_live = previous.filter(|previous| now.duration_since(previous.at) <= self.report_timeout);
+        let still_live = previous.filter(|previous| now.duration_since(previous.at) <= self.liveness.timeout);
         let same = previous.is_some_and(|previous| {
             previous.report.stopping == report.stopping
                 && previous.report.confirmed_drains == report.confirmed_drains
@@ -134,6 +133,14 @@ impl Reports {
             let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
             events.compare(node, &previous.generations, &generations, now);
         }
+        let heartbeat = Heartbeat {
+            received_at: now,
+            applied: report.applied,
+            is_stopping: report.stopping,
+            is_disk_unwritable: report.disk.is_unwritable,
+            is_disk_degraded: report.disk.is_degraded,
+        };
+        self.liveness.record(node, heartbeat);
         latest.insert(node, ReceivedReport { at: now, live_since, report, generations });
         drop(latest);
         if has_changed {
@@ -150,32 +157,6 @@ impl Reports {
     /// Takes the events that were derived from reports since the last call, for the event log.
     pub(crate) fn take_events(&self) -> Vec<Transition> {
         std::mem::take(&mut self.events.lock().unwrap_or_else(PoisonError::into_inner).pending)
-    }
-
-    pub(crate) fn is_live(&self, node: NodeId) -> bool {
-        let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        latest.get(&node).is_some_and(|received| received.at.elapsed() <= self.report_timeout)
-    }
-
-    /// Whether the last report of `node` said that its disk is not writable.
-    pub(crate) fn is_disk_unwritable(&self, node: NodeId) -> bool {
-        let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        latest.get(&node).is_some_and(|received| received.report.disk.is_unwritable)
-    }
-
-    /// Whether `node` is live and its disk is writable.
-    pub(crate) fn is_healthy(&self, node: NodeId) -> bool {
-        let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_healthy = |received: &ReceivedReport| {
-            received.at.elapsed() <= self.report_timeout && !received.report.disk.is_unwritable
-        };
-        latest.get(&node).is_some_and(is_healthy)
-    }
-
-    /// Time since the last report of a node; `None` if there was none.
-    pub(crate) fn since_last_report(&self, node: NodeId) -> Option<Duration> {
-        let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        Some(latest.get(&node)?.at.elapsed())
     }
 
     /// The last report of a node, with its age but without its generations.
@@ -213,14 +194,8 @@ impl Reports {
     /// Returns the apps that are draining on a node and whose drain it has reported to every balancer's agent check.
     pub(crate) fn confirmed_drains(&self, node: NodeId) -> BTreeSet<AppName> {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        let live = latest.get(&node).filter(|received| received.at.elapsed() <= self.report_timeout);
+        let live = latest.get(&node).filter(|received| received.at.elapsed() <= self.liveness.timeout);
         live.map(|received| received.report.confirmed_drains.clone()).unwrap_or_default()
-    }
-
-    /// Whether this node has been the leader long enough to have received a report from every live node, so that it may
-    /// declare the others down.
-    pub(crate) fn grace_period_elapsed(&self, leader_for: Duration) -> bool {
-        leader_for >= self.report_timeout
     }
 
     /// Sets when this node became the leader; `None` if it is not the leader.
@@ -256,7 +231,7 @@ impl Reports {
         ObservedState {
             reports: reports.collect(),
             leader_for,
-            report_timeout: self.report_timeout,
+            report_timeout: self.liveness.timeout,
             lost_after: None,
             windows: BTreeMap::new(),
             balancers: Arc::default(),
@@ -338,7 +313,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_unchanged_report_keeps_the_generations_of_the_full_one() {
-        let reports = Reports::new(HEARTBEAT);
+        let reports = Reports::new(Arc::new(Liveness::new(HEARTBEAT)));
         assert!(
             !reports.insert(NODE, report(1, 1, GenerationReports::Unchanged), Instant::now()),
             "nothing is known yet"
@@ -358,7 +333,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_delta_applies_only_on_top_of_its_base_report() {
-        let reports = Reports::new(HEARTBEAT);
+        let reports = Reports::new(Arc::new(Liveness::new(HEARTBEAT)));
         let (first, second, third) =
             (with_pins([(6, 1), (7, 5)]), with_pins([(7, 6), (8, 2)]), with_pins([(8, 2)]));
         let diff = GenerationReports::diff;
@@ -382,7 +357,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_report_that_arrives_late_is_dropped() {
-        let reports = Reports::new(HEARTBEAT);
+        let reports = Reports::new(Arc::new(Liveness::new(HEARTBEAT)));
         assert!(reports.insert(
             NODE,
             report(1, 2, GenerationReports::Full(with_pins([(7, 5)]))),
@@ -398,13 +373,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_node_that_stops_reporting_is_down_and_its_return_is_a_change() {
-        let reports = Reports::new(HEARTBEAT);
+        let reports = Reports::new(Arc::new(Liveness::new(HEARTBEAT)));
         reports.insert(NODE, report(1, 1, GenerationReports::Full(with_pins([(7, 5)]))), Instant::now());
         let mut changes = reports.changes();
         reports.insert(NODE, report(1, 2, GenerationReports::Unchanged), Instant::now());
         assert!(!changes.has_changed().unwrap(), "an unchanged report does not notify");
         tokio::time::advance(HEARTBEAT * 4).await;
-        assert!(!reports.is_live(NODE));
+        assert!(!reports.liveness.is_live(NODE));
         reports.insert(NODE, report(1, 3, GenerationReports::Unchanged), Instant::now());
         assert!(changes.has_changed().unwrap());
         changes.borrow_and_update();

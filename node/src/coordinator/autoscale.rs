@@ -12,10 +12,8 @@ use std::{
 use flotilla_raft_store::{App, Fleet, NodeId, RolloutState, ScaledBy, Timestamp, Transition};
 use flotilla_spec::{AppName, AppSpec, Autoscale, Replicas};
 
-use super::{
-    observed::ObservedState,
-    placement::{self},
-};
+use super::placement;
+use crate::cluster::observed::ObservedState;
 
 /// How far a load may exceed the targets before replicas are added, in percent.
 const TOLERANCE_PERCENT: u64 = 10;

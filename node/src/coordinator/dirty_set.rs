@@ -11,7 +11,7 @@ use flotilla_raft_store::{Fleet, NodeId};
 use flotilla_spec::AppName;
 use imbl::ordmap::DiffItem;
 
-use super::observed::{Generations, ObservedState};
+use crate::cluster::observed::{Generations, ObservedState};
 
 #[derive(Default)]
 pub(crate) struct DirtySet {

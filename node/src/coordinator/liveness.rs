@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use flotilla_raft_store::{Availability, Fleet, Member, NodeId, Presence, Transition};
 
-use super::observed::ObservedState;
+use crate::cluster::observed::ObservedState;
 
 /// Returns transitions for nodes that went down or came back up. `since` is the log index at which this leader took
 /// control: a member added after that is still starting if it has not reported yet.
@@ -64,9 +64,9 @@ mod tests {
     use flotilla_raft_store::{Change, DRAIN_QUIET};
 
     use super::*;
-    use crate::coordinator::{
-        observed::ObservedNode,
-        plan::testing::{TestLog, member},
+    use crate::{
+        cluster::observed::ObservedNode,
+        coordinator::plan::testing::{TestLog, member},
     };
 
     const REPORT_TIMEOUT: Duration = Duration::from_millis(1_500);

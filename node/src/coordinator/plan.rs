@@ -19,10 +19,8 @@ use flotilla_raft_store::{
 };
 use flotilla_spec::AppName;
 
-use super::{
-    observed::{GenerationReport, ObservedNode, ObservedState, Readiness},
-    placement::PortLoads,
-};
+use super::placement::PortLoads;
+use crate::cluster::observed::{GenerationReport, ObservedNode, ObservedState, Readiness};
 
 mod cleanup;
 mod drain;

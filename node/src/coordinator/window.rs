@@ -10,7 +10,7 @@ use flotilla_proxy::GenerationStats;
 use flotilla_raft_store::{Fleet, GenerationId, NodeId, RolloutState, Step, Timestamp};
 use flotilla_spec::AppName;
 
-use super::observed::{BakeWindow, Baseline, ObservedNode, is_silence};
+use crate::cluster::observed::{BakeWindow, Baseline, ObservedNode, is_silence};
 
 type NodeReports = BTreeMap<NodeId, ObservedNode>;
 

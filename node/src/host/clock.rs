@@ -79,6 +79,11 @@ impl FleetClock {
     }
 }
 
+/// Returns the wall-clock time in seconds since the Unix epoch, the unit of certificate validity dates.
+pub(crate) fn unix_seconds() -> i64 {
+    i64::try_from(now().0 / 1000).unwrap_or(i64::MAX)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -13,6 +13,7 @@ use std::{
 };
 
 use tokio::net::TcpListener;
+use tonic::transport::server::TcpIncoming;
 
 /// Listening sockets, keyed by the address passed to `listen`.
 #[derive(Default)]
@@ -77,6 +78,12 @@ pub(crate) fn inherit(from: Vec<(SocketAddr, OwnedFd)>) {
 pub(crate) fn close_inherited() {
     let unclaimed = std::mem::take(&mut sockets().inherited);
     drop(unclaimed);
+}
+
+/// Accepts connections with TCP_NODELAY. tonic's own setting does not apply to a supplied listener, and without it a
+/// response of several frames waits 40 ms for the peer's delayed ACK.
+pub(crate) fn incoming(listener: TcpListener) -> TcpIncoming {
+    TcpIncoming::from(listener).with_nodelay(Some(true))
 }
 
 #[cfg(test)]

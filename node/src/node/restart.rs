@@ -12,18 +12,15 @@ use tracing::{error, info, warn};
 use super::{INIT_TIMEOUT, Node};
 use crate::{
     agent::last_known_good::ServingState,
-    cluster::{
-        member_update,
-        rejoin::{self, Rejoin},
-    },
+    cluster::rejoin::{self, Rejoin},
     config::Config,
     error::ApiError,
     host::data_dir,
     raft::{
         consistency::{self, Action, Destination, poll},
+        disk,
         replica::Replica,
     },
-    security,
 };
 
 /// Delay between two attempts to open the store.
@@ -43,6 +40,7 @@ impl Node {
     /// Starts opening the store in a separate task, so that a hung disk cannot block shutdown.
     pub(super) fn open_store(&mut self, identity: Identity, delay: Duration) {
         let config = self.shared.config.clone();
+        let connector = self.shared.membership.connector.clone();
         let serving = self.serving.borrow().clone();
         let previous = self.replica.borrow().as_ref().map(|replica| replica.store.clone());
         self.opening.spawn(async move {
@@ -50,7 +48,7 @@ impl Node {
             if let Some(previous) = previous {
                 previous.closed().await;
             }
-            let err = match Store::open(&config.data_dir, config.store_options()).await {
+            let err = match Store::open(&config.data_dir, disk::store_options(&config)).await {
                 Ok(opened) => return StoreOpenResult::Open(Box::new(opened)),
                 Err(err) => err,
             };
@@ -58,7 +56,7 @@ impl Node {
                 return StoreOpenResult::Failed(err);
             }
             let peers = peer_addresses(&config, serving.as_ref());
-            match rejoin::has_live_cluster(&identity, &peers).await {
+            match rejoin::has_live_cluster(&connector, &identity, &peers).await {
                 true => StoreOpenResult::NeedsRejoin(err, peers),
                 false => StoreOpenResult::Failed(err),
             }
@@ -83,24 +81,25 @@ impl Node {
         };
         let (identity, status) = (opened.identity.clone(), opened.status.clone());
         info!(cluster = %identity.cluster, node = %identity.node, reached = opened.reached, "store opened");
-        let (replica, proposer) = match Replica::start(opened, &config).await {
-            Ok(started) => started,
-            Err(err) => match status.poison_reason() {
-                Some(reason) => {
-                    return self.run_without_store(OpenError::Io(io::Error::other(&*reason))).await;
-                }
-                None => return Err(err),
-            },
-        };
+        let (replica, proposer) =
+            match Replica::start(opened, self.shared.membership.connector.clone(), &config).await {
+                Ok(started) => started,
+                Err(err) => match status.poison_reason() {
+                    Some(reason) => {
+                        return self.run_without_store(OpenError::Io(io::Error::other(&*reason))).await;
+                    }
+                    None => return Err(err),
+                },
+            };
         // Stop the storeless replica first: it reports to the leader, which would treat it as a duplicate of the new one.
         self.stop_replica().await;
-        security::track_fleet(&replica, &config);
+        self.shared.credentials.track_fleet(&replica.fleet, &config);
         let transport = poll::GrpcTransport { replica: &replica, seeds: &config.join };
         match consistency::check_at_start(&replica, &transport).await {
             Action::None | Action::Resume { .. } | Action::StepDown { .. } => {
                 self.start_member_tasks(replica, proposer).await
             }
-            Action::Duplicate => anyhow::bail!(member_update::duplicate_identity_error(&replica)),
+            Action::Duplicate => anyhow::bail!(replica.duplicate_identity_error()),
             Action::Removed => {
                 drop(proposer);
                 replica.close().await?;
@@ -155,7 +154,13 @@ impl Node {
         if previous_error.as_ref() == Some(&reason) {
             return Ok(());
         }
-        let (replica, proposer) = Replica::without_store(served, reason, &self.shared.config).await?;
+        let (replica, proposer) = Replica::without_store(
+            served,
+            reason,
+            self.shared.membership.connector.clone(),
+            &self.shared.config,
+        )
+        .await?;
         self.start_member_tasks(replica, proposer).await
     }
 
@@ -184,13 +189,15 @@ impl Node {
 
     pub(super) async fn rejoin_with_new_id(&mut self, rejoin: Rejoin) -> anyhow::Result<()> {
         self.stop_replica().await;
-        self.replica.send_replace(None);
-        self.shared.was_member.store(true, std::sync::atomic::Ordering::Relaxed);
+        self.publish(None);
+        self.shared.membership.was_member.store(true, std::sync::atomic::Ordering::Relaxed);
         match rejoin.set_store_aside(&self.shared.config.data_dir)? {
             Some(identity) => self.open_store(identity, Duration::ZERO),
-            None => {
-                drop(self.tasks.spawn(rejoin::until_rejoined(self.shared.clone(), rejoin, self.stop.clone())))
-            }
+            None => drop(self.tasks.spawn(rejoin::until_rejoined(
+                self.shared.membership.clone(),
+                rejoin,
+                self.stop.clone(),
+            ))),
         }
         Ok(())
     }
@@ -200,11 +207,11 @@ impl Node {
         let Some(old) = self.end_membership().await? else { return Ok(Err(ApiError::NoCluster)) };
         let config = self.shared.config.clone();
         let cluster = ClusterId(format!("{:032x}", rand::random::<u128>()));
-        let (address, store) = (&config.cluster_advertise, config.store_options());
+        let (address, store) = (&config.cluster_advertise, disk::store_options(&config));
         let recovered = Store::recover(&config.data_dir, store, cluster, address, old.now()).await;
         // Whether or not the recovery took effect, this leaves a complete store.
         Store::finish_recovery(&config.data_dir).context("failed to finish the recovery")?;
-        match Store::open(&config.data_dir, config.store_options()).await {
+        match Store::open(&config.data_dir, disk::store_options(&config)).await {
             Ok(opened) => self.start_replica(opened).await?,
             Err(err) => self.run_without_store(err).await?,
         }

@@ -21,11 +21,11 @@ use super::{
     upgrade::{self, UpgradeState, new_process::OldProcess},
 };
 use crate::{
-    api::{admin, grpc},
+    api::{admin, context::Components, grpc, scrape::scrape},
     cluster::{join, rejoin::Rejoin},
     config::Config,
     host::{data_dir, sockets},
-    raft::peer,
+    raft::disk,
     security,
     telemetry::{metrics::Exporter, otlp, traffic_history},
 };
@@ -101,9 +101,8 @@ impl Node {
 
     /// Prepares the apps while the previous process still serves them, then starts with its sockets and its state.
     async fn take_over(&mut self, old_process: &mut OldProcess) -> anyhow::Result<()> {
-        let (config, proxy) = (self.shared.config.clone(), self.shared.proxy.clone());
-        self.restore(old_process.last_known_good(&config))?;
-        let served = old_process.prepare(&config, &proxy).await?;
+        self.restore(old_process.last_known_good(&self.shared.config))?;
+        let served = old_process.prepare(&self.shared).await?;
         self.upgrades.is_taking_over = old_process.has_store();
         self.resume(served).await?;
         self.upgrades.is_taking_over = false;
@@ -126,7 +125,10 @@ impl Node {
         let config = &self.shared.config;
         let state = LocalState::read(config, handed_over)?;
         match state.is_member() {
-            true => security::load(config, state.last_known_good.as_ref().map(|served| &*served.fleet))?,
+            true => self
+                .shared
+                .credentials
+                .load(config, state.last_known_good.as_ref().map(|served| &*served.fleet))?,
             false => data_dir::prepare(&config.data_dir)?,
         }
         match security::stateless_reset_secret(&config.data_dir) {
@@ -134,7 +136,6 @@ impl Node {
             // A node that cannot store its key can still serve.
             Err(error) => warn!(error = format!("{error:#}"), "failed to store the node key"),
         }
-        peer::set_source_ip(config.cluster_listen.ip());
         Ok(state)
     }
 
@@ -162,7 +163,7 @@ impl Node {
         let is_upgrade = handed_over.is_some();
         Store::finish_recovery(&config.data_dir).context("failed to finish an interrupted recovery")?;
         let state = self.restore(handed_over)?;
-        shared.was_member.store(state.is_member(), Ordering::Relaxed);
+        shared.membership.was_member.store(state.is_member(), Ordering::Relaxed);
         let LocalState { identity, rejoin, last_known_good, last_known_good_file } = state;
         self.last_known_good_file = Some(last_known_good_file);
         // Bound first: a node whose own ports are taken must not take traffic and then exit.
@@ -188,28 +189,23 @@ impl Node {
         } else if let Some(identity) = identity {
             self.open_store(identity, Duration::ZERO);
         } else if !config.join.is_empty() {
-            self.tasks.spawn(join::until_joined(shared.clone(), stop.clone()));
+            self.tasks.spawn(join::until_joined(shared.membership.clone(), stop.clone()));
         } else {
             info!(
                 "waiting for a cluster: run `flotilla cluster init` to create one, or `flotilla cluster join ADDRESS` to join an existing one"
             );
         }
 
-        self.spawn("metrics", self.exporter.clone().run_gc(shared.clone()));
-        self.spawn("traffic", traffic_history::run(shared.clone()));
-        if let Some(otlp) = config.otlp.clone() {
-            self.tasks.spawn(otlp::run(otlp, shared.clone(), self.exporter.clone(), stop.clone()));
-        }
+        self.start_telemetry();
         if systemd::is_enabled() {
             self.spawn("systemd", systemd::run(shared.clone()));
         }
-        let exporter = self.exporter.clone();
         self.tasks.spawn(admin_is_open.hold_during(async move {
             if is_hot_restart {
                 // No port closes during an upgrade, so health checks wait in the backlog instead of getting a 503.
                 stop.run_until_cancelled(shared.wait_until_caught_up()).await.transpose()?;
             }
-            admin::serve(admin_listener, shared, exporter, stop).await
+            admin::serve(admin_listener, shared, stop).await
         }));
         self.spawn("upgrades", upgrade::control_socket::run(config.data_dir.clone(), self.upgrades.events()));
         let policies = upgrade::client_policies::publish(config.data_dir.clone(), self.shared.proxy.clone());
@@ -218,13 +214,31 @@ impl Node {
         info!(cluster = %config.cluster_listen, admin = %config.admin_listen, "node started");
         Ok(())
     }
+
+    fn start_telemetry(&mut self) {
+        let Components { config, proxy, exporter, traffic, .. } = Components::clone(&self.shared);
+        let node = self.shared.clone();
+        self.spawn("metrics", exporter.run_gc(proxy.clone(), move || Some(node.replica().ok()?.fleet())));
+        let node = self.shared.clone();
+        self.spawn("traffic", traffic_history::run(traffic, move || node.generation_stats()));
+        if let Some(otlp) = config.otlp.clone() {
+            let node = self.shared.clone();
+            self.tasks.spawn(otlp::run(
+                otlp,
+                config,
+                proxy,
+                move || scrape(&node).samples(),
+                self.stop.clone(),
+            ));
+        }
+    }
 }
 
 /// Fails if no store can be created in the data directory now.
 fn check_disk(config: &Config) -> anyhow::Result<()> {
     data_dir::prepare(&config.data_dir)?;
     let has_space =
-        StoreStatus::absent(&config.data_dir, &config.store_options()).has_space_for(NEW_STORE_BYTES);
+        StoreStatus::absent(&config.data_dir, &disk::store_options(&config)).has_space_for(NEW_STORE_BYTES);
     anyhow::ensure!(has_space, "the disk of {} is full", config.data_dir.display());
     Ok(())
 }

@@ -15,7 +15,7 @@ use std::{
 use tokio::time::{interval, timeout};
 use tracing::warn;
 
-use super::NodeContext;
+use crate::api::context::NodeContext;
 
 /// How long the readiness notification waits for the apps that this node served before. A slow app must not block the
 /// machine's boot; `/readyz` still reports it to balancers.

@@ -16,7 +16,6 @@ use std::{
     os::fd::OwnedFd,
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
-    sync::atomic::Ordering,
     time::Duration,
 };
 
@@ -36,11 +35,8 @@ use self::{
     protocol::{ChildMessage, Handoff, Hello, IpcChannel},
     supervisor::StopSignals,
 };
-use super::{Node, NodeContext};
-use crate::{
-    agent::{RunningState, last_known_good::ServingState},
-    host::sockets,
-};
+use super::Node;
+use crate::{agent::RunningState, host::sockets};
 
 pub(super) mod client_policies;
 pub(crate) mod control_socket;
@@ -283,7 +279,7 @@ impl Node {
     }
 
     async fn close_store(&mut self) -> anyhow::Result<()> {
-        let Some(replica) = self.replica.send_replace(None) else { return Ok(()) };
+        let Some(replica) = self.publish(None) else { return Ok(()) };
         replica.store.close();
         replica.raft.shutdown().await.context("failed to stop Raft")?;
         let store = replica.store.clone();
@@ -323,20 +319,6 @@ impl Node {
             return supervisor::wait_for_children(signals, relay).await.map(|()| None);
         }
         Ok(is_supervisor.then_some(signals))
-    }
-}
-
-impl NodeContext {
-    /// Waits until the agent has applied the state that this node, or its old process, served last.
-    pub(super) async fn wait_until_caught_up(&self) -> anyhow::Result<()> {
-        if !self.was_member.load(Ordering::Relaxed) {
-            return Ok(());
-        }
-        let serving = self.serving.clone().wait_for(Option::is_some).await?.clone();
-        let ServingState { desired, mut running } = serving.context("the agent has not started")?;
-        let target_index = desired.borrow().fleet.index.max(1);
-        running.wait_for(|running| running.applied >= target_index).await?;
-        Ok(())
     }
 }
 

@@ -8,23 +8,16 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard, PoisonError},
 };
 
-use anyhow::{Context as _, bail};
 use flotilla_api::v1;
 use flotilla_raft_store::{Change, Fleet, NodeId, types::LogId};
-use tokio::{
-    sync::{Notify, mpsc},
-    time::Instant,
-};
-use tokio_util::sync::CancellationToken;
+use tokio::{sync::Notify, time::Instant};
 use tracing::{error, info, warn};
 
 use crate::{
-    cluster::member_update,
     error::ApiError,
-    node::MembershipRequest,
     raft::{elections, replica::Replica},
 };
 
@@ -164,37 +157,6 @@ pub(crate) async fn watch(replica: &Replica, transport: &impl Transport) -> Acti
             action @ (Action::Rejoin(_) | Action::Removed | Action::Duplicate) => return action,
         }
     }
-}
-
-/// Runs the periodic consistency checks. Stops the node if it was removed from the cluster, and triggers a rejoin if
-/// its store must be set aside.
-pub(crate) async fn run(
-    replica: Arc<Replica>,
-    seeds: Vec<String>,
-    removed: CancellationToken,
-    requests: mpsc::Sender<MembershipRequest>,
-) -> anyhow::Result<()> {
-    let transport = poll::GrpcTransport { replica: &replica, seeds: &seeds };
-    let mut fleet = replica.fleet.clone();
-    let has_left = async { fleet.wait_for(|_| replica.has_left(replica.me())).await.map(drop) };
-    // Cancel-safe: either branch ends the membership, so the other future can be dropped.
-    let action = tokio::select! {
-        left = has_left => left.map(|()| Action::Removed)?,
-        action = watch(&replica, &transport) => action,
-    };
-    match action {
-        Action::Rejoin(destination) => {
-            requests
-                .send(MembershipRequest::Rejoin { destination })
-                .await
-                .ok()
-                .context("the node stopped")?;
-        }
-        Action::Removed => removed.cancel(),
-        Action::Duplicate => bail!(member_update::duplicate_identity_error(&replica)),
-        Action::None | Action::Resume { .. } | Action::StepDown { .. } => {}
-    }
-    std::future::pending().await
 }
 
 /// Runs one consistency check. A rejoin sets the store aside, so it requires a second poll in which the leader has

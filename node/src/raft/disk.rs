@@ -8,10 +8,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use flotilla_raft_store::StoreStatus;
+use flotilla_raft_store::{FsyncObserver, StoreOptions, StoreStatus};
 use tracing::{info, warn};
 
-use crate::raft::replica::Replica;
+use crate::{config::Config, raft::replica::Replica, telemetry::metrics};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -73,6 +73,14 @@ pub(crate) async fn watch(replica: Arc<Replica>) -> anyhow::Result<()> {
             _ => {}
         }
         before = now;
+    }
+}
+
+pub(crate) fn store_options(config: &Config) -> StoreOptions {
+    StoreOptions {
+        free_space_min_bytes: config.free_space_min_bytes,
+        on_fsync: Some(FsyncObserver(Arc::new(metrics::record_fsync))),
+        ..StoreOptions::default()
     }
 }
 

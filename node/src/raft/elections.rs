@@ -36,7 +36,7 @@ use tokio::time::Instant;
 use tonic::Code;
 use tracing::{debug, info, warn};
 
-use crate::{api::convert, raft::replica::Replica};
+use crate::raft::{convert, peer, replica::Replica};
 
 /// How many times per heartbeat interval a voter checks its election timeout.
 const TICKS_PER_HEARTBEAT: u32 = 5;
@@ -206,9 +206,9 @@ impl Replica {
     pub(crate) async fn enter_term(&self, term: u64) {
         let current = self.raft.metrics().borrow().vote.leader_id.term;
         // `prev_log_id` matches no entry, so openraft adopts the request's vote and leaves the log unchanged.
-        let nonexistent = LogId::new(CommittedLeaderId::new(current, convert::ANY_NODE), u64::MAX - 1);
+        let nonexistent = LogId::new(CommittedLeaderId::new(current, peer::ANY_NODE), u64::MAX - 1);
         let request = AppendEntriesRequest {
-            vote: Vote::new(term, convert::ANY_NODE),
+            vote: Vote::new(term, peer::ANY_NODE),
             prev_log_id: Some(nonexistent),
             entries: Vec::new(),
             leader_commit: None,
@@ -409,11 +409,10 @@ pub(crate) fn pick_transferee(replica: &Replica) -> Option<NodeId> {
     let may_lead = |node: &NodeId| {
         *node != replica.me()
             && fleet.members.get(node).is_some_and(|member| supports_transfer(member))
-            && replica.reports.is_healthy(*node)
             && replica
-                .reports
-                .last_report(*node)
-                .is_some_and(|(_, report)| !report.stopping && !report.disk.is_degraded)
+                .liveness
+                .current(*node)
+                .is_some_and(|last| !last.is_stopping && !last.is_disk_unwritable && !last.is_disk_degraded)
     };
     voters.filter(may_lead).max_by_key(|node| (matched(node), std::cmp::Reverse(*node)))
 }

@@ -15,7 +15,7 @@ use openraft::{BasicNode, ChangeMembers, Raft, RaftMetrics, ServerState};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::{cluster::reports::Reports, raft::replica::Replica};
+use crate::raft::{liveness::Liveness, replica::Replica};
 
 /// Maximum number of voters. More would slow down every commit, and only tolerate unrealistic failures.
 pub(crate) const VOTERS_MAX: usize = 5;
@@ -168,10 +168,10 @@ fn count_in_zone(
 }
 
 /// Runs the membership controller on every node. It acts only while the node is the leader.
-pub(crate) async fn run(replica: Arc<Replica>) -> anyhow::Result<()> {
+pub(crate) async fn run(replica: Arc<Replica>, lost_after: Duration) -> anyhow::Result<()> {
     let mut fleet = replica.fleet.clone();
     let mut metrics = replica.raft.metrics();
-    let mut observed = replica.reports.changes();
+    let mut observed = replica.liveness.changes();
     let mut ticker = tokio::time::interval(POLL_INTERVAL);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut leader_since = None;
@@ -181,8 +181,8 @@ pub(crate) async fn run(replica: Arc<Replica>) -> anyhow::Result<()> {
             let fleet = fleet.borrow_and_update().clone();
             if metrics.state == ServerState::Leader {
                 let leader_for = leader_since.get_or_insert_with(Instant::now).elapsed();
-                let candidates = candidates(&fleet, &metrics, &replica, leader_for);
-                plan(&candidates, &raft_membership(&fleet, &metrics, &replica.reports))
+                let candidates = candidates(&fleet, &metrics, &replica.liveness, leader_for, lost_after);
+                plan(&candidates, &raft_membership(&fleet, &metrics, &replica.liveness))
             } else {
                 leader_since = None;
                 None
@@ -236,7 +236,7 @@ async fn apply_change(replica: &Replica, change: &MembershipChange) -> anyhow::R
 fn raft_membership(
     fleet: &Fleet,
     metrics: &RaftMetrics<NodeId, BasicNode>,
-    reports: &Reports,
+    liveness: &Liveness,
 ) -> RaftMembership {
     let membership = metrics.membership_config.membership();
     let has_left = |node: &NodeId| {
@@ -246,7 +246,11 @@ fn raft_membership(
     RaftMembership {
         leader: metrics.id,
         voters: membership.voter_ids().collect(),
-        departed: learners.iter().copied().filter(|node| has_left(node) && !reports.is_live(*node)).collect(),
+        departed: learners
+            .iter()
+            .copied()
+            .filter(|node| has_left(node) && !liveness.is_live(*node))
+            .collect(),
         learners,
         joint: membership.get_joint_config().len() > 1,
     }
@@ -255,8 +259,9 @@ fn raft_membership(
 fn candidates(
     fleet: &Fleet,
     metrics: &RaftMetrics<NodeId, BasicNode>,
-    replica: &Replica,
+    liveness: &Liveness,
     leader_for: Duration,
+    lost_after: Duration,
 ) -> BTreeMap<NodeId, VoterCandidate> {
     let last = metrics.last_log_index.unwrap_or(0);
     let matched = |node: &NodeId| {
@@ -269,14 +274,14 @@ fn candidates(
         .filter(|(_, member)| member.availability != Availability::Left)
         .map(|(&node, member)| {
             let caught_up = matched(&node).is_some_and(|index| index + CAUGHT_UP_ENTRIES >= last);
-            let live = node == metrics.id || replica.reports.is_healthy(node);
-            let since_report = replica.reports.since_last_report(node).unwrap_or(leader_for).min(leader_for);
+            let live = node == metrics.id || liveness.is_healthy(node);
+            let since_report = liveness.since_last_report(node).unwrap_or(leader_for).min(leader_for);
             let candidate = VoterCandidate {
                 zone: member.zone.clone(),
                 address: member.cluster_address.clone(),
                 live,
                 promotable: node == metrics.id || (caught_up && live),
-                lost: !live && since_report >= replica.lost_after,
+                lost: !live && since_report >= lost_after,
                 leaving: member.drain.is_some_and(|drain| drain.leaves && drain.phase.is_over()),
                 preference: fleet.ballots.get(&node).copied().unwrap_or_default(),
             };

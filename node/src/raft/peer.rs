@@ -5,46 +5,34 @@
 
 use std::{
     collections::BTreeMap,
-    io,
-    net::IpAddr,
-    sync::{Arc, Mutex, OnceLock, PoisonError, atomic::AtomicU64},
-    time::Duration,
+    sync::{Arc, Mutex, PoisonError, atomic::AtomicU64},
 };
 
-use flotilla_api::{
-    NODE_NAME,
-    v1::{self, peer_client::PeerClient},
-};
+use flotilla_api::v1::{self, peer_client::PeerClient};
 use flotilla_raft_store::{ClusterId, Fleet, NodeId};
-use hyper::Uri;
-use hyper_util::rt::TokioIo;
-use rustls::{ClientConfig, pki_types::ServerName};
-use tokio::{net::TcpStream, sync::watch};
-use tokio_rustls::{TlsConnector, client::TlsStream};
-use tokio_util::either::Either;
-use tonic::transport::{Channel, Endpoint};
+use tokio::sync::watch;
+use tonic::transport::Channel;
 
-use crate::{
-    raft::consistency::log_check::AckedIndexes,
-    security::{self, ClientTls, TlsMode},
-};
+use crate::{raft::consistency::log_check::AckedIndexes, security::TlsMode};
 
 pub(crate) mod channel;
+mod connector;
 pub(crate) mod network;
 
 use channel::PeerChannel;
+pub(crate) use connector::Connector;
 
 /// Maximum size of a message between nodes. The largest is the first report to a leader, which lists every target of
 /// every app. Log entries stay below the 4 MiB that version 0.1 accepts.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The HTTP/2 keep-alive interval and timeout. A peer that disappears without a FIN is detected after twice this time.
-const KEEPALIVE: Duration = Duration::from_secs(5);
+/// Recipient id of a message that is meant for whichever node listens at an address.
+pub(crate) const ANY_NODE: NodeId = NodeId(0);
 
 /// This member's connections to the other members.
 pub(crate) struct Peers {
     pub(crate) cluster: ClusterId,
     pub(crate) me: NodeId,
+    pub(crate) connector: Connector,
     fleet: watch::Receiver<Arc<Fleet>>,
     state: Mutex<AddressBook>,
     /// The term whose leader has transferred leadership to this node; 0 if none has.
@@ -62,10 +50,16 @@ struct AddressBook {
 }
 
 impl Peers {
-    pub(crate) fn new(cluster: ClusterId, me: NodeId, fleet: watch::Receiver<Arc<Fleet>>) -> Arc<Self> {
+    pub(crate) fn new(
+        cluster: ClusterId,
+        me: NodeId,
+        fleet: watch::Receiver<Arc<Fleet>>,
+        connector: Connector,
+    ) -> Arc<Self> {
         Arc::new(Self {
             cluster,
             me,
+            connector,
             fleet,
             state: Mutex::default(),
             transfer_term: AtomicU64::default(),
@@ -100,7 +94,7 @@ impl Peers {
         let address =
             book.announced.get(&node).cloned().or(committed).or_else(|| fallback.map(str::to_owned));
         let address = address.ok_or(NoAddress { node })?;
-        let mode = security::client_tls().mode();
+        let mode = self.connector.credentials.client_tls().mode();
         match book.channels.get(&(node, kind)) {
             Some((cached_address, cached_mode, channel))
                 if *cached_address == address && *cached_mode == mode =>
@@ -108,7 +102,7 @@ impl Peers {
                 Ok(channel.clone())
             }
             Some(_) | None => {
-                let channel = channel(&address).map_err(|_| NoAddress { node })?;
+                let channel = self.connector.channel(&address).map_err(|_| NoAddress { node })?;
                 book.channels.insert((node, kind), (address, mode, channel.clone()));
                 Ok(channel)
             }
@@ -137,65 +131,6 @@ impl Peers {
 pub(crate) struct NoAddress {
     node: NodeId,
 }
-
-/// The source address of connections to peers. Set only if the cluster port listens on one specific address.
-static SOURCE_IP: OnceLock<IpAddr> = OnceLock::new();
-
-/// Binds connections to peers to the address that this node listens on, because a cluster with mTLS recognizes invited
-/// nodes by their source address.
-pub(crate) fn set_source_ip(listen: IpAddr) {
-    if !listen.is_unspecified() {
-        SOURCE_IP.get_or_init(|| listen);
-    }
-}
-
-/// Creates a lazily connecting channel to `address`. Fails only if that is not `host:port`.
-pub(crate) fn channel(address: &str) -> Result<Channel, tonic::transport::Error> {
-    channel_with_tls(address, None)
-}
-
-/// Creates a lazily connecting channel that verifies the server with `tls`, or with this node's cluster TLS settings if
-/// that is `None`.
-pub(crate) fn channel_with_tls(
-    address: &str,
-    tls: Option<Arc<ClientConfig>>,
-) -> Result<Channel, tonic::transport::Error> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}"))?
-        .connect_timeout(CONNECT_TIMEOUT)
-        .http2_keep_alive_interval(KEEPALIVE)
-        .keep_alive_timeout(KEEPALIVE)
-        .keep_alive_while_idle(true);
-    Ok(endpoint.connect_with_connector_lazy(tower::service_fn(move |to| connect(to, tls.clone()))))
-}
-
-/// Connects to a node, resolving its host name like that of a target. In a cluster with mTLS the connection uses TLS,
-/// and only member certificates are accepted.
-async fn connect(to: Uri, tls: Option<Arc<ClientConfig>>) -> io::Result<TokioIo<MaybeTlsStream>> {
-    let stream = connect_tcp(&to).await?;
-    // Read the settings for each connection: a node switches to TLS once it is admitted to a cluster with mTLS.
-    let ClientTls { tls, plaintext_fallback } = match tls {
-        Some(tls) => ClientTls { tls: Some(tls), plaintext_fallback: false },
-        None => security::client_tls(),
-    };
-    let Some(tls) = tls else { return Ok(TokioIo::new(MaybeTlsStream::Left(stream))) };
-    let name = ServerName::try_from(NODE_NAME).expect("the constant is a valid DNS name");
-    match TlsConnector::from(tls).connect(name, stream).await {
-        Ok(stream) => Ok(TokioIo::new(MaybeTlsStream::Right(Box::new(stream)))),
-        Err(_) if plaintext_fallback => Ok(TokioIo::new(MaybeTlsStream::Left(connect_tcp(&to).await?))),
-        Err(err) => Err(err),
-    }
-}
-
-async fn connect_tcp(to: &Uri) -> io::Result<TcpStream> {
-    let host = to.host().unwrap_or_default().trim_matches(['[', ']']);
-    let source = SOURCE_IP.get().copied();
-    let stream = flotilla_proxy::upstream::connect_from(source, host, to.port_u16().unwrap_or(80)).await?;
-    stream.set_nodelay(true)?;
-    flotilla_proxy::Mark::Peer.set(&stream);
-    Ok(stream)
-}
-
-type MaybeTlsStream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
 fn peer_client(channel: Channel) -> PeerClient<Channel> {
     PeerClient::new(channel)

@@ -1,7 +1,6 @@
-//! A node's Raft member: the store, consensus, and the leader's in-memory state.
+//! A node's Raft member: its store, its part in consensus, and its connections to the other members.
 
 use std::{
-    collections::BTreeMap,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
@@ -10,24 +9,14 @@ use anyhow::{Context as _, bail};
 use flotilla_raft_store::{
     ApplyResult, Change, Command, Fleet, Identity, LastKnownGood, LogEnd, Member, NodeId, NullLogStore,
     NullStateMachine, OpenedStore, ProposeOptions, Proposer, ProposerTask, RequestId, StoreStatus, Timestamp,
-    Trust, WallClockOffset, types::TypeConfig,
+    WallClockOffset, types::TypeConfig,
 };
-use flotilla_spec::AppName;
 use openraft::{BasicNode, Raft, RaftMetrics, ServerState};
 use tokio::{sync::watch, time::Instant};
 use tracing::{info, warn};
 
 use crate::{
-    balancer::{
-        app_health::AppHealthMap, checks::AgentCheckClients, desired::Services, envoy::XdsSubscribers,
-        status::BalancerStatuses, sync::LocalSyncer,
-    },
-    cluster::{duplicate_identity::DuplicateDetector, reports::Reports},
     config::Config,
-    coordinator::{
-        observed::{self, BalancerDrainStatus, ObservedBalancer},
-        plan::WaitStatus,
-    },
     error::ApiError,
     host::clock::{self, FleetClock},
     raft::{
@@ -35,12 +24,13 @@ use crate::{
             Consistency,
             progress::{self, Progress},
         },
-        disk::DiskStatus,
+        disk::{self, DiskStatus},
         elections::LeadershipState,
         leader_status::LeaderStatus,
-        peer::{Peers, network::Network},
+        liveness::{Heartbeat, Liveness},
+        peer::{Connector, Peers, network::Network},
     },
-    security,
+    security::{Credentials, caller::Clocks},
     telemetry::metrics,
 };
 
@@ -51,7 +41,8 @@ const QUORUM_TIMEOUT_HEARTBEATS: u32 = 10;
 /// How long the store may take to flush and close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The state of a node that belongs to a cluster, shared by all control plane tasks.
+/// The handle with which control plane tasks read the replicated state and propose changes. Each controller owns its
+/// other state.
 pub(crate) struct Replica {
     pub(crate) identity: Identity,
     pub(crate) raft: Raft<TypeConfig>,
@@ -61,11 +52,10 @@ pub(crate) struct Replica {
     pub(crate) clock: FleetClock,
     pub(crate) proposer: Proposer,
     pub(crate) peers: Arc<Peers>,
-    pub(crate) reports: Reports,
+    pub(crate) credentials: Arc<Credentials>,
+    pub(crate) liveness: Arc<Liveness>,
     /// A random id that changes with every start of the process.
     pub(crate) incarnation: u64,
-    /// Detects two processes that report to this leader under the same node id.
-    pub(crate) duplicates: DuplicateDetector,
     /// The highest progress observed for each voter, which it checks its store against after a restart.
     pub(crate) progress: Progress,
     /// The results of the consistency checks between this replica and the others.
@@ -80,38 +70,12 @@ pub(crate) struct Replica {
     /// Tracks the end of the Raft log; `None` without a store.
     pub(crate) log_end: Option<LogEnd>,
     pub(crate) leadership: LeadershipState,
-    /// What the rollout coordinator is waiting for; empty unless this node is the leader.
-    pub(crate) waiting: watch::Sender<Arc<Vec<WaitStatus>>>,
-    /// What each draining node is waiting for; empty unless this node is the leader.
-    pub(crate) drains: watch::Sender<Arc<BTreeMap<NodeId, Vec<String>>>>,
-    /// The observed state of the external balancers; empty unless this node is the leader.
-    pub(crate) balancers: watch::Sender<Arc<Vec<ObservedBalancer>>>,
-    /// The status of each external balancer, as shown to users.
-    pub(crate) balancer_statuses: BalancerStatuses,
-    /// The desired state of the balancers. Computed only on the leader, and only on demand.
-    pub(crate) services: watch::Sender<Arc<Services>>,
-    /// Syncs the balancers that are reached from this node.
-    pub(crate) local_syncer: LocalSyncer,
-    /// The xDS streams that this leader serves.
-    pub(crate) xds_subscribers: XdsSubscribers,
-    /// The health of each app on this node, for balancers' health checks.
-    pub(crate) app_health: watch::Sender<Arc<AppHealthMap>>,
-    /// The balancers that poll this node's agent-check port.
-    pub(crate) agent_check_clients: AgentCheckClients,
-    /// The apps for which this node exports rollout metrics.
-    pub(crate) tracked_rollouts: metrics::TrackedRollouts,
-    /// True once this node is stopping and the leader has confirmed that no balancer sends it new sessions.
-    pub(crate) drained_by_balancers: watch::Sender<bool>,
     pub(crate) store: StoreStatus,
-    /// The initial CA, keys and users of a cluster with mTLS. Set only on the node that creates the cluster.
-    pub(crate) bootstrap_trust: Option<Trust>,
     /// Why the store is not open. If set, this node keeps serving and reporting, but does not take part in Raft.
     pub(crate) store_error: Option<String>,
     /// The member record that this node wants the cluster to store for it.
     pub(crate) member: Member,
     pub(crate) heartbeat: Duration,
-    /// How long a node may go without reporting before it counts as lost.
-    pub(crate) lost_after: Duration,
 }
 
 impl Replica {
@@ -119,13 +83,14 @@ impl Replica {
     /// stored fleet state is published before this returns, so the node can serve it even without a leader.
     pub(crate) async fn start(
         opened: OpenedStore,
+        connector: Connector,
         config: &Config,
     ) -> anyhow::Result<(Arc<Self>, ProposerTask)> {
         let OpenedStore { identity, log, state_machine, fleet, status, reached: _, has_led: was_leader } =
             opened;
-        let peers = Peers::new(identity.cluster.clone(), identity.node, fleet.clone());
+        let peers = Peers::new(identity.cluster.clone(), identity.node, fleet.clone(), connector);
         let network = Network { peers: peers.clone(), retry: config.raft.heartbeat / 4 };
-        let (log_end, bootstrap_trust) = (Some(log.end()), security::read_bootstrap_trust(config)?);
+        let log_end = Some(log.end());
         let raft = Raft::new(identity.node, raft_config(config)?, network, log, state_machine)
             .await
             .context("failed to start Raft")?;
@@ -145,7 +110,6 @@ impl Replica {
             was_leader,
             log_end,
             clock: FleetClock::new(clock::now),
-            bootstrap_trust,
             store_error: None,
         };
         let (replica, proposer) = Self::new(raft, parts, config);
@@ -157,16 +121,17 @@ impl Replica {
     pub(crate) async fn without_store(
         served: LastKnownGood,
         reason: String,
+        connector: Connector,
         config: &Config,
     ) -> anyhow::Result<(Arc<Self>, ProposerTask)> {
         let LastKnownGood { identity, fleet } = served;
         let (state_machine, fleet) = NullStateMachine::new(fleet);
-        let peers = Peers::new(identity.cluster.clone(), identity.node, fleet.clone());
+        let peers = Peers::new(identity.cluster.clone(), identity.node, fleet.clone(), connector);
         let network = Network { peers: peers.clone(), retry: config.raft.heartbeat };
         let raft =
             Raft::new(identity.node, raft_config(config)?, network, NullLogStore::default(), state_machine)
                 .await?;
-        let status = StoreStatus::absent(&config.data_dir, &config.store_options());
+        let status = StoreStatus::absent(&config.data_dir, &disk::store_options(&config));
         let store_error = Some(reason);
         let parts = StoreParts {
             identity,
@@ -176,7 +141,6 @@ impl Replica {
             was_leader: false,
             log_end: None,
             clock: FleetClock::new(clock::now),
-            bootstrap_trust: None,
             store_error,
         };
         Ok(Self::new(raft, parts, config))
@@ -188,27 +152,17 @@ impl Replica {
         parts: StoreParts,
         config: &Config,
     ) -> (Arc<Self>, ProposerTask) {
-        let StoreParts {
-            identity,
-            fleet,
-            peers,
-            status,
-            was_leader,
-            log_end,
-            clock,
-            bootstrap_trust,
-            store_error,
-        } = parts;
+        let StoreParts { identity, fleet, peers, status, was_leader, log_end, clock, store_error } = parts;
         let (proposer, proposer_task) = Proposer::new(raft.clone(), ProposeOptions::default());
         let replica = Arc::new(Self {
             proposer,
             raft,
             fleet,
             clock,
+            credentials: peers.connector.credentials.clone(),
             peers,
-            reports: Reports::new(config.raft.heartbeat),
+            liveness: Arc::new(Liveness::new(config.raft.heartbeat)),
             incarnation: rand::random(),
-            duplicates: DuplicateDetector::new(config.raft.heartbeat * 6),
             progress: Progress::default(),
             consistency: Consistency::default(),
             last_report_ack: Mutex::default(),
@@ -216,23 +170,10 @@ impl Replica {
             was_leader,
             log_end,
             leadership: LeadershipState::new(config.raft),
-            waiting: watch::Sender::default(),
-            drains: watch::Sender::default(),
-            balancers: watch::Sender::default(),
-            balancer_statuses: BalancerStatuses::default(),
-            services: watch::Sender::default(),
-            local_syncer: LocalSyncer::new(config.nginx.clone()),
-            xds_subscribers: XdsSubscribers::default(),
-            app_health: watch::Sender::default(),
-            agent_check_clients: AgentCheckClients::default(),
-            tracked_rollouts: metrics::TrackedRollouts::default(),
-            drained_by_balancers: watch::Sender::default(),
             store: status,
-            bootstrap_trust,
             store_error,
             member: config.member(),
             heartbeat: config.raft.heartbeat,
-            lost_after: config.lost_after,
             identity,
         });
         (replica, proposer_task)
@@ -245,17 +186,6 @@ impl Replica {
         let store = self.store.clone();
         drop(self);
         tokio::time::timeout(CLOSE_TIMEOUT, store.closed()).await.context("failed to close the store")
-    }
-
-    /// Whether all balancers have stopped sending new sessions to the stopping `node`, for every app that it serves.
-    /// Always false on a follower. Balancers whose state cannot be observed are ignored.
-    pub(crate) fn is_drained_by_balancers(&self, node: NodeId) -> bool {
-        let balancers = self.balancer_statuses.observed(&self.fleet());
-        let is_drained = |app: &AppName| match observed::drain_status(&balancers, node, app) {
-            BalancerDrainStatus::NoneConfigured | BalancerDrainStatus::Confirmed => true,
-            BalancerDrainStatus::Unknown | BalancerDrainStatus::StillRouting => false,
-        };
-        self.leader_term().is_some() && self.reports.serving(node).iter().all(is_drained)
     }
 
     /// Returns the status of the store's disk.
@@ -275,6 +205,21 @@ impl Replica {
     pub(crate) fn now(&self) -> Timestamp {
         self.clock.advance_to(self.fleet.borrow().time);
         self.clock.now()
+    }
+
+    /// Reads the clocks by which certificates and invitations expire.
+    pub(crate) fn clocks(&self) -> Clocks {
+        Clocks { wall: clock::now(), fleet: self.now() }
+    }
+
+    /// The error with which a process exits if another one already uses its node id.
+    pub(crate) fn duplicate_identity_error(&self) -> String {
+        format!(
+            "another process is already running as node {} ({}) of this cluster: this data directory was copied from its \
+         host. Start this node with an empty data directory and a unique name, then join the cluster",
+            self.identity.node_name,
+            self.me()
+        )
     }
 
     /// The offset from the cluster clock to this machine's wall clock.
@@ -323,9 +268,8 @@ impl Replica {
         // A voter that has not reported to a new leader yet may be up, and a busy one may miss a few heartbeats.
         let timeout = self.heartbeat * QUORUM_TIMEOUT_HEARTBEATS;
         let is_unavailable = |node: &&NodeId| {
-            let timed_out =
-                self.reports.since_last_report(**node).is_some_and(|timed_out| timed_out > timeout);
-            **node != self.me() && (timed_out || self.reports.is_disk_unwritable(**node))
+            let is_down = |last: Heartbeat| last.received_at.elapsed() > timeout || last.is_disk_unwritable;
+            **node != self.me() && self.liveness.last(**node).is_some_and(is_down)
         };
         voters.iter().filter(is_unavailable).count() * 2 < voters.len()
     }
@@ -345,7 +289,6 @@ pub(crate) struct StoreParts {
     pub(crate) was_leader: bool,
     pub(crate) log_end: Option<LogEnd>,
     pub(crate) clock: FleetClock,
-    pub(crate) bootstrap_trust: Option<Trust>,
     pub(crate) store_error: Option<String>,
 }
 

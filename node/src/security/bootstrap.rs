@@ -6,15 +6,16 @@ use anyhow::Context as _;
 use flotilla_raft_store::{Blob, ClusterId, Invitee, NodeId, NodeKey, Role, Timestamp, Trust, User, host_of};
 
 use super::{
+    Credentials,
     ca::{self, CertSubject, PublicKey, Signer},
     caller::Clocks,
     exchange_public_key,
     identity::{self, Certificates, Identity, NodeSecret},
     node_key,
     seal::DataKey,
-    set_identity, tokens,
+    tokens,
 };
-use crate::{config::Config, host::clock, raft::replica::FIRST_NODE};
+use crate::{config::Config, host::clock};
 
 /// File that holds the security state for the cluster's first command, in case the first node stops before it writes
 /// that command.
@@ -40,7 +41,7 @@ pub(crate) struct BootstrapResult {
 }
 
 /// Creates the security state for these nodes with a new CA, and issues a certificate to the first admin.
-pub(super) fn initial_trust(
+pub(crate) fn initial_trust(
     cluster: &ClusterId,
     data_key: &DataKey,
     nodes: BTreeMap<NodeId, NodeKey>,
@@ -68,14 +69,15 @@ pub(super) fn initial_trust(
 /// it is not in the Raft log yet.
 pub(crate) fn bootstrap_cluster(
     config: &Config,
-    cluster: &ClusterId,
+    credentials: &Credentials,
+    (cluster, node): (&ClusterId, NodeId),
     admin: &BootstrapAdmin,
 ) -> anyhow::Result<BootstrapResult> {
     let now = clock::now();
     let data_key = DataKey::generate();
     let secret = Arc::new(NodeSecret::load_or_generate(&config.data_dir)?);
     let nodes =
-        BTreeMap::from([(FIRST_NODE, node_key(&secret.digest(), &exchange_public_key(&secret), &data_key)?)]);
+        BTreeMap::from([(node, node_key(&secret.digest(), &exchange_public_key(&secret), &data_key)?)]);
     let (mut trust, mut result) = initial_trust(cluster, &data_key, nodes, admin.key.as_deref(), now)?;
     if !admin.join_window.is_zero() {
         let others = config.join.iter().filter(|address| **address != config.cluster_advertise);
@@ -96,10 +98,10 @@ pub(crate) fn bootstrap_cluster(
         cross: Blob::default(),
         predecessors: Vec::new(),
     };
-    let identity = Identity::new(secret, certificates)?;
+    let identity = Identity::new(secret, certificates, credentials.members.clone())?;
     identity::write(&config.data_dir, BOOTSTRAP_FILE, &serde_json::to_vec(&trust)?)?;
     identity.save(&config.data_dir)?;
-    set_identity(identity);
+    credentials.set_identity(identity);
     Ok(result)
 }
 

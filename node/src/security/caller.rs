@@ -8,20 +8,22 @@ use std::{
 use flotilla_raft_store::{Fleet, Invitee, KeyDigest, NodeId, Role, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use super::{KeyStatus, Origin, key_status_in};
-use crate::{host::clock, raft::replica::Replica};
+use super::{
+    Origin,
+    members::{KeyStatus, key_status_in},
+};
 
 /// The source of a connection to the cluster port, and the credentials that the client presented.
 #[derive(Clone, Debug)]
 pub(crate) struct ConnectionInfo {
-    pub(super) remote: SocketAddr,
-    pub(super) credentials: ClientCredentials,
+    pub(crate) remote: SocketAddr,
+    pub(crate) credentials: ClientCredentials,
     /// Not looked up if the certificate identifies the caller.
-    pub(super) origin: Origin,
+    pub(crate) origin: Origin,
 }
 
 impl ConnectionInfo {
-    pub(super) fn key(&self) -> Option<KeyDigest> {
+    pub(crate) fn key(&self) -> Option<KeyDigest> {
         match self.credentials {
             ClientCredentials::Certificate { key, .. } => Some(key),
             ClientCredentials::Anonymous => None,
@@ -30,7 +32,7 @@ impl ConnectionInfo {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ClientCredentials {
+pub(crate) enum ClientCredentials {
     /// The client presented a certificate, and proved possession of its key.
     Certificate {
         key: KeyDigest,
@@ -128,24 +130,18 @@ pub(crate) enum AuthError {
 /// The current time on the wall clock and on the fleet clock. Certificates expire by the wall clock, and invitations by
 /// whichever clock reaches their expiry first.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Clocks {
-    pub(super) wall: Timestamp,
-    pub(super) fleet: Timestamp,
-}
-
-impl Clocks {
-    pub(super) fn read(replica: &Replica) -> Self {
-        Self { wall: clock::now(), fleet: replica.now() }
-    }
+pub(crate) struct Clocks {
+    pub(crate) wall: Timestamp,
+    pub(crate) fleet: Timestamp,
 }
 
 /// Whether a local user is root or the node's user, and so could read the node's key anyway.
-pub(super) fn is_privileged(uid: u32) -> bool {
+pub(crate) fn is_privileged(uid: u32) -> bool {
     uid == 0 || uid == rustix::process::geteuid().as_raw()
 }
 
 /// Authenticates the peer of a connection. `fleet` is `None` until this node has a cluster state. Performs no I/O.
-pub(super) fn authenticate(
+pub(crate) fn authenticate(
     connection: &ConnectionInfo,
     is_secured: bool,
     fleet: Option<&Fleet>,
@@ -201,7 +197,7 @@ fn authenticate_user(fleet: Option<&Fleet>, key: &KeyDigest, not_after: Timestam
     }
 }
 
-pub(super) fn may_rejoin(fleet: &Fleet, key: &KeyDigest, now: Timestamp) -> bool {
+pub(crate) fn may_rejoin(fleet: &Fleet, key: &KeyDigest, now: Timestamp) -> bool {
     let Some(trust) = &fleet.trust else { return false };
     trust.valid_invitations(now).any(|(_, invitation)| invitation.guest == Invitee::Key(*key))
 }

@@ -21,7 +21,10 @@ use rustls::{
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use super::verify::{self, MemberVerifier, OptionalClientVerifier};
+use super::{
+    members::KnownMembers,
+    verify::{self, ChainVerifier, MemberVerifier, OptionalClientVerifier},
+};
 
 const DIRECTORY: &str = "trust";
 const KEY_FILE: &str = "node.key";
@@ -109,7 +112,11 @@ pub(crate) fn digest(public: &[u8]) -> KeyDigest {
 }
 
 impl Identity {
-    pub(crate) fn new(secret: Arc<NodeSecret>, certificates: Certificates) -> anyhow::Result<Self> {
+    pub(crate) fn new(
+        secret: Arc<NodeSecret>,
+        certificates: Certificates,
+        members: KnownMembers,
+    ) -> anyhow::Result<Self> {
         let provider = verify::provider();
         // The chain includes the CAs, so that a client that has only a token can verify the cluster by its pin.
         // Clients expect the newest CA at the third position of a longer chain, after one cross certificate.
@@ -133,7 +140,10 @@ impl Identity {
         let mut client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(MemberVerifier::new(&certificates.authorities)?))
+            .with_custom_certificate_verifier(Arc::new(MemberVerifier {
+                chain: ChainVerifier::new(&certificates.authorities)?,
+                members,
+            }))
             .with_client_auth_cert(chain, key())
             .context("failed to load the node certificate")?;
         client.alpn_protocols = vec![ALPN.to_vec()];
@@ -141,7 +151,7 @@ impl Identity {
     }
 
     /// Reads this node's identity. Returns `None` if it has no certificate, and so is not a member of a secured cluster.
-    pub(crate) fn read(data_dir: &Path) -> anyhow::Result<Option<Self>> {
+    pub(crate) fn read(data_dir: &Path, members: KnownMembers) -> anyhow::Result<Option<Self>> {
         let Some(text) = read(data_dir, CERTIFICATES_FILE)? else { return Ok(None) };
         let certificates = serde_json::from_slice(&text).with_context(|| {
             format!("failed to read {}: it is damaged", path(data_dir, CERTIFICATES_FILE).display())
@@ -149,17 +159,17 @@ impl Identity {
         let secret = NodeSecret::read(data_dir)?.with_context(|| {
             format!("{} is missing, so this node cannot authenticate", path(data_dir, KEY_FILE).display())
         })?;
-        Self::new(Arc::new(secret), certificates).map(Some)
+        Self::new(Arc::new(secret), certificates, members).map(Some)
     }
 
     /// The pins of the former CAs by which a token can still verify this node.
-    pub(super) fn verifying_pins(&self) -> Vec<String> {
+    pub(crate) fn verifying_pins(&self) -> Vec<String> {
         let Certificates { own, authorities, cross, predecessors } = &self.certificates;
         let der = |blob: &Blob| CertificateDer::from(blob.0.clone());
         let intermediates = [cross].into_iter().chain(authorities).chain(predecessors);
         let intermediates: Vec<_> = intermediates.filter(|blob| !blob.is_empty()).map(der).collect();
         let verifies = |ca: &&Blob| {
-            let verifier = MemberVerifier::new(std::slice::from_ref(*ca));
+            let verifier = ChainVerifier::new(std::slice::from_ref(*ca));
             verifier.is_ok_and(|verifier| {
                 verifier.verify_chain(&der(own), &intermediates, UnixTime::now()).is_ok()
             })

@@ -35,7 +35,7 @@ pub(crate) enum Origin {
 }
 
 impl Origin {
-    pub(super) async fn of(local: SocketAddr, remote: SocketAddr) -> Self {
+    pub(crate) async fn of(local: SocketAddr, remote: SocketAddr) -> Self {
         let Some(socket) = client_socket(local, remote).await else { return Self::Unknown };
         let ClientSocket { uid, inode, mark } = socket;
         match mark {
@@ -57,7 +57,7 @@ impl Origin {
     }
 
     /// The user of this machine on whose behalf the connection was opened.
-    pub(super) fn user(self) -> Option<u32> {
+    pub(crate) fn user(self) -> Option<u32> {
         match self {
             Self::Program(uid) | Self::Peer(uid) => Some(uid),
             Self::Unknown | Self::Proxied | Self::Unmarked => None,

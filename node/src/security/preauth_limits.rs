@@ -17,7 +17,7 @@ const UNAUTHENTICATED_PER_SOURCE_MAX: usize = 32;
 /// Maximum number of unauthenticated connections from all addresses. Members and users do not count against it.
 const UNAUTHENTICATED_MAX: usize = 1_024;
 /// How long an unauthenticated connection may stay open: long enough to join or get a certificate.
-pub(super) const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of addresses that are rate limited separately within one second. The others share one counter.
 const SOURCES_MAX: usize = 4_096;
 
@@ -35,19 +35,19 @@ static UNAUTHENTICATED: Mutex<ConnectionCounts> =
 
 /// Counts one connection against the limits of its address until it is dropped.
 #[derive(Debug)]
-pub(super) struct Permit {
+pub(crate) struct Permit {
     source: IpAddr,
     counts: &'static Mutex<ConnectionCounts>,
 }
 
 impl Permit {
     /// Acquires a permit for a new connection. Returns `None` if its address has too many pending handshakes.
-    pub(super) fn acquire_handshake(from: IpAddr) -> Option<Self> {
+    pub(crate) fn acquire_handshake(from: IpAddr) -> Option<Self> {
         Self::acquire(source(from), &HANDSHAKES, (HANDSHAKES_PER_SOURCE_MAX, usize::MAX))
     }
 
     /// Acquires a permit for a connection that did not authenticate. Returns `None` if there are too many of those.
-    pub(super) fn acquire_unauthenticated(&self) -> Option<Self> {
+    pub(crate) fn acquire_unauthenticated(&self) -> Option<Self> {
         Self::acquire(self.source, &UNAUTHENTICATED, (UNAUTHENTICATED_PER_SOURCE_MAX, UNAUTHENTICATED_MAX))
     }
 
@@ -82,22 +82,22 @@ impl Drop for Permit {
 
 /// A rate limiter per client address, with a fixed window of one second.
 #[derive(Debug)]
-pub(super) struct RateLimiter {
+pub(crate) struct RateLimiter {
     per_second: u32,
     window: Mutex<Option<(Instant, BTreeMap<IpAddr, u32>)>>,
 }
 
 impl RateLimiter {
-    pub(super) const fn new(per_second: u32) -> Self {
+    pub(crate) const fn new(per_second: u32) -> Self {
         Self { per_second, window: Mutex::new(None) }
     }
 
     /// Whether the address has reached its limit in the current window.
-    pub(super) fn is_exhausted(&self, from: IpAddr) -> bool {
+    pub(crate) fn is_exhausted(&self, from: IpAddr) -> bool {
         self.with_count(from, |count| *count >= self.per_second)
     }
 
-    pub(super) fn record(&self, from: IpAddr) {
+    pub(crate) fn record(&self, from: IpAddr) {
         self.with_count(from, |count| *count = count.saturating_add(1));
     }
 

@@ -11,9 +11,9 @@ use flotilla_raft_store::{Blob, Change, Fleet, Trust, TrustChange};
 use rustls::crypto::aws_lc_rs::kx_group::X25519;
 use tonic::{Code, Status};
 
-use super::{DataKey, ca, data_key, identity};
+use super::{Credentials, DataKey, ca, data_key};
 use crate::{
-    error::{ApiError, status},
+    error::{ApiError, internal_error, status},
     host::clock,
 };
 
@@ -52,10 +52,14 @@ fn is_usable(recipient: &Recipient) -> bool {
 }
 
 /// The data key of `fleet` as an age file for `recipient`, bound to `body`, the encoded fleet of a backup.
-pub(crate) fn encrypt_data_key(fleet: &Fleet, recipient: &str, body: &[u8]) -> anyhow::Result<Vec<u8>> {
+pub(crate) fn encrypt_data_key(
+    credentials: &Credentials,
+    fleet: &Fleet,
+    recipient: &str,
+    body: &[u8],
+) -> anyhow::Result<Vec<u8>> {
     let recipient: Recipient = recipient.parse().map_err(anyhow::Error::msg)?;
-    let identity = identity().context("this node has no certificate yet")?;
-    let key = BackupKey::new(data_key(fleet, &identity)?.newest(), body);
+    let key = BackupKey::new(credentials.own_data_key(fleet)?.newest(), body);
     Ok(age::encrypt(&recipient, &key.to_bytes())?)
 }
 
@@ -78,13 +82,18 @@ pub(crate) struct Keyring {
 
 impl Keyring {
     /// `key` is the decrypted key of `backup`, if the caller has the recovery key.
-    pub(crate) fn new(fleet: &Fleet, backup: &Fleet, key: Option<&BackupKey>) -> Result<Self, Status> {
+    pub(crate) fn new(
+        credentials: &Credentials,
+        fleet: &Fleet,
+        backup: &Fleet,
+        key: Option<&BackupKey>,
+    ) -> Result<Self, Status> {
         if key.is_none() && require_secured(fleet).is_err() {
             return Ok(Self::default());
         }
         require_secured(fleet)?;
-        let identity = identity().ok_or(ApiError::Starting)?;
-        let cluster = data_key(fleet, &identity).map_err(super::join_tokens::internal_error)?;
+        let identity = credentials.require_identity()?;
+        let cluster = data_key(fleet, &identity).map_err(internal_error)?;
         let former = backup.trust.as_ref().map_or(&[][..], |trust| &trust.former_keys);
         let backup = key.map(|key| DataKey::with_former(key.data_key(), former)).transpose();
         let backup = backup.map_err(|_| ApiError::InvalidBackup("does not match its data key".to_owned()))?;

@@ -6,7 +6,7 @@ use flotilla_raft_store::Role;
 use super::caller::{AuthError, Caller};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Permission {
+pub(crate) enum Permission {
     /// Anyone may make the call. Its handler checks the caller where necessary.
     Public,
     /// The caller must have at least this role.
@@ -19,7 +19,7 @@ pub(super) enum Permission {
 
 /// The permission that the call at `path` requires. Health checks are public, because load balancers have no
 /// certificate. Reflection is allowed for every role.
-pub(super) fn permission_for_path(path: &str) -> Permission {
+pub(crate) fn permission_for_path(path: &str) -> Permission {
     let service = path.rsplit_once('/').map(|(service, _)| service);
     match (Method::from_path(path), service) {
         (Some(method), _) => permission_for(method),
@@ -34,14 +34,14 @@ pub(super) fn permission_for_path(path: &str) -> Permission {
 }
 
 /// Whether a method is part of the API for users, that is, whether it requires a role.
-pub(super) fn is_user_facing(method: Method) -> bool {
+pub(crate) fn is_user_facing(method: Method) -> bool {
     match permission_for(method) {
         Permission::Role(_) => true,
         Permission::Public | Permission::Member | Permission::MemberOrFormer => false,
     }
 }
 
-pub(super) fn permission_for(method: Method) -> Permission {
+pub(crate) fn permission_for(method: Method) -> Permission {
     match method {
         Method::FleetListApps
         | Method::FleetDescribeApp
@@ -165,7 +165,7 @@ const TEAM_METHODS: [(Role, &[Method]); 2] = [
 ];
 
 /// The permission that a call requires from this caller. `permission` is what it requires from callers without a team.
-pub(super) fn permission_for_caller(
+pub(crate) fn permission_for_caller(
     caller: &Caller,
     method: Option<Method>,
     permission: Permission,
@@ -181,7 +181,7 @@ pub(super) fn permission_for_caller(
 
 /// Why a caller may not make a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum DenyReason {
+pub(crate) enum DenyReason {
     Unauthenticated(AuthError),
     Role {
         has: Role,
@@ -193,7 +193,7 @@ pub(super) enum DenyReason {
 }
 
 /// Checks that `caller` has the required permission. Performs no I/O.
-pub(super) fn check(caller: &Caller, permission: Permission) -> Result<(), DenyReason> {
+pub(crate) fn check(caller: &Caller, permission: Permission) -> Result<(), DenyReason> {
     match (caller, permission) {
         (_, Permission::Public) | (Caller::Anyone | Caller::Machine(_) | Caller::Node(_), _) => Ok(()),
         (Caller::User { role, .. }, Permission::Role(needed)) if *role >= needed => Ok(()),

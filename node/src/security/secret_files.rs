@@ -6,7 +6,7 @@ use std::{
     collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
-    sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use anyhow::Context as _;
@@ -18,21 +18,20 @@ use flotilla_raft_store::{Blob, Certificate, Fleet, Trust};
 use imbl::{OrdMap, ordmap::DiffItem};
 use tracing::{info, warn};
 
-use super::{DataKey, PREFIX, data_key};
-use crate::certificates;
+use super::{Credentials, DataKey, app_certificates, data_key};
+use crate::host::clock;
 
-/// The directory of the secrets. A spec cannot name a real file in it: every such path refers to a secret.
-pub(crate) const SECRETS_DIR: &str = PREFIX;
+/// Prefix with which specs refer to a secret. It is also the path of the node's in-memory directory, so a spec cannot
+/// name a real file with it.
+pub(crate) const PREFIX: &str = "secret:";
 
-/// The decrypted state. It is global, like the proxy that reads the files, so it outlives the agent and the Raft store.
-static DECRYPTED: LazyLock<Mutex<DecryptedState>> = LazyLock::new(|| {
-    Mutex::new(DecryptedState {
-        source: None,
-        secrets: Directory::create(SECRETS_DIR.into()),
-        certificates: Certificates::new(),
-    })
-});
-static STORE: LazyLock<Store> = LazyLock::new(Store::default);
+/// The fleet's secrets and certificates in the form in which the data plane reads them. This lives as long as the proxy,
+/// and so outlives the agent and the Raft store.
+pub(crate) struct DecryptedSecrets {
+    credentials: Arc<Credentials>,
+    state: Mutex<DecryptedState>,
+    store: Store,
+}
 
 type Certificates = OrdMap<String, Arc<Certificate>>;
 
@@ -40,7 +39,7 @@ struct DecryptedState {
     /// The input of the last decryption, whether or not it succeeded.
     source: Option<(Arc<Trust>, Certificates)>,
     secrets: Directory,
-    /// The certificates that [`STORE`] has.
+    /// The certificates that the store has.
     certificates: Certificates,
 }
 
@@ -51,38 +50,67 @@ struct Directory {
 }
 
 /// A private directory in which content is validated before the fleet stores it.
-pub(super) struct StagingDir(MemoryDirectory);
+pub(crate) struct StagingDir(MemoryDirectory);
 
-/// The fleet's certificates with their keys.
-pub(crate) fn certificate_store() -> Store {
-    STORE.clone()
-}
-
-/// Makes the secrets and certificates of the fleet available to the data plane. The agent calls this before it acts on the
-/// fleet. A file that cannot be decrypted keeps its previous content and does not affect the others.
-pub(crate) fn decrypt_secrets(fleet: &Fleet) {
-    let Some(trust) = &fleet.trust else { return };
-    let mut state = lock_state();
-    let is_same = state.source.as_ref().is_some_and(|(last_trust, certificates)| {
-        Arc::ptr_eq(last_trust, trust) && certificates.ptr_eq(&fleet.certificates)
-    });
-    if is_same {
-        return;
+impl DecryptedSecrets {
+    /// Creates the in-memory `directory`, whose path nothing else in this process may use.
+    pub(crate) fn new(credentials: Arc<Credentials>, directory: PathBuf) -> Self {
+        let state = DecryptedState {
+            source: None,
+            secrets: Directory::create(directory),
+            certificates: Certificates::new(),
+        };
+        Self { credentials, state: Mutex::new(state), store: Store::default() }
     }
-    // While mTLS is being enabled, a node gets its certificate a moment later; the next call tries again.
-    let Some(identity) = super::identity() else { return };
-    state.source = Some((trust.clone(), fleet.certificates.clone()));
-    let key = data_key(fleet, &identity).map_err(|error| format!("{error:#}"));
-    let key = || -> anyhow::Result<&DataKey> { key.as_ref().map_err(|error| anyhow::anyhow!("{error}")) };
 
-    let secrets = trust.secrets.iter().map(|(name, sealed)| (name.clone(), sealed));
-    state.secrets.update(secrets.collect(), |sealed| Ok(key()?.open(sealed)?));
-    update_store(&mut state.certificates, &fleet.certificates, |sealed| Ok(key()?.open(sealed)?));
+    /// The fleet's certificates with their keys.
+    pub(crate) fn certificates(&self) -> &Store {
+        &self.store
+    }
+
+    pub(crate) fn directory(&self) -> PathBuf {
+        self.lock().secrets.files.path().to_owned()
+    }
+
+    /// Makes the secrets and certificates of the fleet available to the data plane. The agent calls this before it acts on the
+    /// fleet. A file that cannot be decrypted keeps its previous content and does not affect the others.
+    pub(crate) fn update(&self, fleet: &Fleet) {
+        let Some(trust) = &fleet.trust else { return };
+        let mut state = self.lock();
+        let is_same = state.source.as_ref().is_some_and(|(last_trust, certificates)| {
+            Arc::ptr_eq(last_trust, trust) && certificates.ptr_eq(&fleet.certificates)
+        });
+        if is_same {
+            return;
+        }
+        // While mTLS is being enabled, a node gets its certificate a moment later; the next call tries again.
+        let Some(identity) = self.credentials.identity() else { return };
+        state.source = Some((trust.clone(), fleet.certificates.clone()));
+        let key = data_key(fleet, &identity).map_err(|error| format!("{error:#}"));
+        let key = || -> anyhow::Result<&DataKey> { key.as_ref().map_err(|error| anyhow::anyhow!("{error}")) };
+
+        let secrets = trust.secrets.iter().map(|(name, sealed)| (name.clone(), sealed));
+        state.secrets.update(secrets.collect(), |sealed| Ok(key()?.open(sealed)?));
+        update_store(&self.store, &mut state.certificates, &fleet.certificates, |sealed| {
+            Ok(key()?.open(sealed)?)
+        });
+    }
+
+    /// Adds a file that this node has generated to the in-memory directory, and returns its path. `name` must not be a
+    /// valid secret name.
+    pub(crate) fn add_file(&self, name: &str, content: Vec<u8>) -> PathBuf {
+        self.lock().secrets.files.write(name, content)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, DecryptedState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
-/// Updates [`STORE`] from the `stored` certificates to the `desired` ones. Those that fail are retried with the next
+/// Updates `store` from the `stored` certificates to the `desired` ones. Those that fail are retried with the next
 /// change.
 fn update_store(
+    store: &Store,
     stored: &mut Certificates,
     desired: &Certificates,
     decrypt: impl Fn(&Blob) -> anyhow::Result<Vec<u8>>,
@@ -94,16 +122,17 @@ fn update_store(
                 (name, certificate)
             }
             DiffItem::Remove(name, _) => {
-                STORE.remove(name, certificates::now());
+                store.remove(name, clock::unix_seconds());
                 continue;
             }
         };
         let entry = decrypt(&certificate.key).and_then(|key| {
-            let entry = Entry::new(name, certificates::kind_of(certificate.origin), &certificate.chain, &key);
+            let entry =
+                Entry::new(name, app_certificates::kind_of(certificate.origin), &certificate.chain, &key);
             entry.context("failed to parse the chain")
         });
         match entry {
-            Ok(entry) => STORE.insert(entry),
+            Ok(entry) => store.insert(entry),
             Err(error) => {
                 stored.remove(name);
                 stored.extend(before.get(name).map(|old| (name.clone(), old.clone())));
@@ -114,12 +143,6 @@ fn update_store(
     if let Some(first) = errors.first() {
         warn!(count = errors.len(), error = format!("{first:#}"), "failed to decrypt certificates");
     }
-}
-
-/// Adds a file that this node has generated to the in-memory directory, and returns its path. `name` must not be a
-/// valid secret name.
-pub(crate) fn add_file(name: &str, content: Vec<u8>) -> PathBuf {
-    lock_state().secrets.files.write(name, content)
 }
 
 /// Checks that the data plane can load a certificate in the form in which nodes will provide it.
@@ -143,13 +166,9 @@ pub(crate) fn remove_stale_links(data_dir: &Path) {
     drop(fs::remove_dir(root));
 }
 
-fn lock_state() -> MutexGuard<'static, DecryptedState> {
-    DECRYPTED.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Directory {
     fn create(path: PathBuf) -> Self {
-        let files = MemoryDirectory::create(path).expect("only this module uses the path, once");
+        let files = MemoryDirectory::create(path).expect("the path is used only once");
         Self { files, sources: BTreeMap::new() }
     }
 
@@ -194,21 +213,21 @@ impl Directory {
 }
 
 impl StagingDir {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let path = format!("{PREFIX}staging-{:032x}", rand::random::<u128>());
         Self(MemoryDirectory::create(path).expect("the path is random"))
     }
 
-    pub(super) fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         self.0.path()
     }
 
-    pub(super) fn write(&self, name: &str, content: Vec<u8>) -> PathBuf {
+    pub(crate) fn write(&self, name: &str, content: Vec<u8>) -> PathBuf {
         self.0.write(name, content)
     }
 
     /// Rewrites the staged paths in a message to the form used in specs: `secret:NAME`.
-    pub(super) fn describe(&self, message: &str) -> String {
+    pub(crate) fn describe(&self, message: &str) -> String {
         message.replace(&format!("{}/", self.path().display()), PREFIX)
     }
 }

@@ -12,7 +12,6 @@ use flotilla_raft_store::{Fleet, Grant, Object, Origin, Quota, Team};
 mod audit;
 mod conflicts;
 mod denial;
-mod findings;
 mod grants;
 mod keys;
 mod pattern;
@@ -23,7 +22,6 @@ mod visibility;
 
 pub(crate) use audit::violations;
 pub(crate) use denial::Denial;
-pub(crate) use findings::findings;
 use grants::check_grants;
 pub(crate) use scope::Scope;
 pub(crate) use visibility::Visibility;

@@ -5,26 +5,33 @@
 //! CA 1f3a9c07)`. Version 0.2 stores and displays that text, whereas a new field would lock its nodes out of the
 //! cluster.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::{
+    net::IpAddr,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use flotilla_api::Token;
-use flotilla_raft_store::{Blob, Fleet, Invitation, Invitee, Timestamp, Trust};
+use flotilla_raft_store::{Blob, Fleet, Invitation, Invitee, KeyDigest, Timestamp, Trust};
+use tonic::Status;
 
-use super::{add_duration, caller::Clocks};
+use super::{add_duration, caller::Clocks, identity::digest, preauth_limits::RateLimiter};
+use crate::error::status;
 
+/// Limits the invalid tokens per second and address. Above the limit, invalid tokens get a rate limit error.
+static BAD_TOKEN_LIMITER: RateLimiter = RateLimiter::new(10);
 const UNTIL: &str = " (until ";
 const PIN: &str = ", CA ";
 
 /// The parts of [`Invitation::by`]. Invitations of version 0.2 have only an issuer.
-pub(super) struct IssuerNote<'a> {
-    pub(super) issuer: &'a str,
+pub(crate) struct IssuerNote<'a> {
+    pub(crate) issuer: &'a str,
     expires: Option<Timestamp>,
     /// See [`Token::pin_of`].
-    pub(super) pin: Option<&'a str>,
+    pub(crate) pin: Option<&'a str>,
 }
 
 impl<'a> IssuerNote<'a> {
-    pub(super) fn of(invitation: &'a Invitation) -> Self {
+    pub(crate) fn of(invitation: &'a Invitation) -> Self {
         let parse = || {
             let (issuer, rest) = invitation.by.strip_suffix(')')?.rsplit_once(UNTIL)?;
             let (time, pin) = rest.split_once(PIN).map_or((rest, None), |(time, pin)| (time, Some(pin)));
@@ -36,7 +43,7 @@ impl<'a> IssuerNote<'a> {
 }
 
 /// Creates an invitation that is valid for `ttl` from now. `ca` is the CA certificate that its token pins, if it has one.
-pub(super) fn new_invitation(
+pub(crate) fn new_invitation(
     invitee: Invitee,
     (uses, ttl): (u32, Duration),
     issuer: &str,
@@ -56,23 +63,65 @@ pub(crate) fn expiry(fleet: &Fleet, invitation: &Invitation) -> Timestamp {
     IssuerNote::of(invitation).expires.unwrap_or_else(|| fleet.wall_time(invitation.until))
 }
 
-pub(super) fn is_valid(invitation: &Invitation, now: Clocks) -> bool {
+pub(crate) fn is_valid(invitation: &Invitation, now: Clocks) -> bool {
     let is_unexpired = IssuerNote::of(invitation).expires.is_none_or(|expires| now.wall < expires);
     invitation.uses > 0 && now.fleet < invitation.until && is_unexpired
 }
 
 /// The invitations that can be used now, by id.
-pub(super) fn valid_invitations(trust: &Trust, now: Clocks) -> impl Iterator<Item = (&str, &Invitation)> {
+pub(crate) fn valid_invitations(trust: &Trust, now: Clocks) -> impl Iterator<Item = (&str, &Invitation)> {
     trust.valid_invitations(now.fleet).filter(move |(_, invitation)| is_valid(invitation, now))
 }
 
 /// Whether any valid token may pin a CA other than the newest.
-pub(super) fn any_pins_old_ca(trust: &Trust, now: Clocks) -> bool {
+pub(crate) fn any_pins_old_ca(trust: &Trust, now: Clocks) -> bool {
     let newest = trust.authorities.last().map(|newest| Token::pin_of(&newest.certificate.0));
     valid_invitations(trust, now).any(|(_, invitation)| match invitation.guest {
         Invitee::Secret(_) | Invitee::User { .. } => IssuerNote::of(invitation).pin != newest.as_deref(),
         Invitee::Hosts(_) | Invitee::Key(_) => false,
     })
+}
+
+pub(crate) fn require_mtls(trust: Option<&Trust>) -> Result<&Trust, Status> {
+    trust.filter(|trust| !trust.is_open).ok_or_else(|| {
+        status(
+            tonic::Code::FailedPrecondition,
+            "this cluster is insecure (no mTLS): it does not authenticate callers, so it has no users, tokens or secrets",
+            "E0608",
+            "`flotilla cluster status` shows whether a cluster is secured",
+        )
+    })
+}
+
+/// Finds the name of the valid invitation that a token's secret belongs to. Only invalid secrets are rate limited: many
+/// clients may share the address of a proxy, and 128 random bits cannot be guessed.
+pub(crate) fn verify_token(
+    trust: &Trust,
+    (secret, from): (&[u8], IpAddr),
+    now: Clocks,
+    matches_secret: impl Fn(&Invitee, &KeyDigest) -> bool,
+) -> Result<String, Status> {
+    let hash = digest(secret);
+    let mut matching =
+        trust.invitations.iter().filter(|(_, invitation)| matches_secret(&invitation.guest, &hash));
+    if let Some((name, _)) = matching.find(|(_, invitation)| is_valid(invitation, now)) {
+        return Ok(name.clone());
+    }
+    if BAD_TOKEN_LIMITER.is_exhausted(from) {
+        return Err(status(
+            tonic::Code::Unavailable,
+            &format!("too many invalid tokens from {from}"),
+            "E0610",
+            "try again in a second",
+        ));
+    }
+    BAD_TOKEN_LIMITER.record(from);
+    Err(status(
+        tonic::Code::PermissionDenied,
+        "the token has expired, was used or was revoked; a cluster admin can issue a new one",
+        "E0610",
+        "run `flotilla cluster token create` for a node, or `flotilla cluster user add` for a user",
+    ))
 }
 
 #[cfg(test)]

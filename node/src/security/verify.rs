@@ -19,7 +19,10 @@ use rustls::{
 };
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use super::{KeyStatus, identity::digest, key_status};
+use super::{
+    identity::digest,
+    members::{KeyStatus, KnownMembers},
+};
 
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(aws_lc_rs::default_provider())
@@ -88,11 +91,18 @@ impl ClientCertVerifier for OptionalClientVerifier {
 /// Verifies the nodes that this node connects to: accepts only members of the cluster.
 #[derive(Debug)]
 pub(super) struct MemberVerifier {
+    pub(super) chain: ChainVerifier,
+    pub(super) members: KnownMembers,
+}
+
+/// Verifies node certificates against the cluster CAs.
+#[derive(Debug)]
+pub(crate) struct ChainVerifier {
     webpki: Arc<WebPkiServerVerifier>,
 }
 
-impl MemberVerifier {
-    pub(super) fn new(cas: &[Blob]) -> anyhow::Result<Self> {
+impl ChainVerifier {
+    pub(crate) fn new(cas: &[Blob]) -> anyhow::Result<Self> {
         let mut roots = RootCertStore::empty();
         for cluster_ca in cas {
             roots.add(CertificateDer::from(cluster_ca.0.as_slice()))?;
@@ -102,7 +112,7 @@ impl MemberVerifier {
 
     /// Verifies that this is an unexpired node certificate signed by a cluster CA. `intermediates` is the rest of the
     /// presented chain. A node that was down during a CA rotation finds the cross-signed new CA there.
-    pub(super) fn verify_chain(
+    pub(crate) fn verify_chain(
         &self,
         certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
@@ -125,10 +135,10 @@ impl ServerCertVerifier for MemberVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let (_, certificate) = X509Certificate::from_der(end_entity).map_err(|_| bad_encoding())?;
-        match key_status(&digest(certificate.public_key().raw)) {
+        match self.members.key_status(&digest(certificate.public_key().raw)) {
             KeyStatus::Member(_) => {}
             KeyStatus::Left(_) => return Err(CertificateError::Revoked.into()),
-            KeyStatus::Unknown => self.verify_chain(end_entity, intermediates, now)?,
+            KeyStatus::Unknown => self.chain.verify_chain(end_entity, intermediates, now)?,
         }
         Ok(ServerCertVerified::assertion())
     }
@@ -139,7 +149,7 @@ impl ServerCertVerifier for MemberVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.webpki.verify_tls12_signature(message, certificate, signature)
+        self.chain.webpki.verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -148,11 +158,11 @@ impl ServerCertVerifier for MemberVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.webpki.verify_tls13_signature(message, certificate, signature)
+        self.chain.webpki.verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.webpki.supported_verify_schemes()
+        self.chain.webpki.supported_verify_schemes()
     }
 }
 
@@ -170,17 +180,17 @@ mod tests {
     use super::*;
     use crate::security::{
         ca::{self, CertSubject, PublicKey, Signer},
-        needs_renewal,
+        credentials::needs_renewal,
         seal::DataKey,
     };
 
     const NOW: u64 = 2_000_000_000;
     const DAY: i64 = 24 * 3600;
 
-    fn cluster(name: &str) -> (Signer, MemberVerifier) {
+    fn cluster(name: &str) -> (Signer, ChainVerifier) {
         let (id, data_key) = (ClusterId(name.to_owned()), DataKey::generate());
         let cluster_ca = ca::generate(&id, &data_key, Timestamp(NOW * 1000)).unwrap();
-        let verifier = MemberVerifier::new(std::slice::from_ref(&cluster_ca.certificate)).unwrap();
+        let verifier = ChainVerifier::new(std::slice::from_ref(&cluster_ca.certificate)).unwrap();
         let trust = Trust { authorities: vec![cluster_ca], ..Trust::default() };
         (Signer::of(&trust, &data_key).unwrap(), verifier)
     }

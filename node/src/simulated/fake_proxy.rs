@@ -15,7 +15,7 @@ use crate::{
         GenerationKey,
         plan::{self as agent, Action, GenerationPhase},
     },
-    coordinator::observed::{GenerationReport, Generations, Readiness},
+    cluster::observed::{GenerationReport, Generations, Readiness},
 };
 
 pub(crate) struct FakeProxy {

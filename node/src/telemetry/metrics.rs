@@ -1,16 +1,14 @@
 //! The node's own metrics, and the exporter for all metrics of the process. `families` describes each metric.
 
-use std::{collections::HashSet, time::Duration};
+use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use flotilla_api::Method;
-use flotilla_proxy::metrics::families::Family;
+use flotilla_proxy::{Proxy, metrics::families::Family};
 use flotilla_raft_store::{DrainPhase, Fleet, NodeId};
 use flotilla_spec::Replicas;
 use metrics::{counter, gauge, histogram};
 use tonic::Code;
-
-use crate::{balancer::status::Health, certificates, node::NodeContext, raft::replica::Replica};
 
 mod families;
 mod gc;
@@ -35,6 +33,14 @@ const TAP_SESSIONS: &str = "flotilla_tap_sessions_active";
 
 #[derive(Clone)]
 pub(crate) struct Exporter(Registry);
+
+/// The state of a cluster member at the time of a scrape.
+pub(crate) struct ScrapedMember<'a> {
+    pub(crate) fleet: &'a Fleet,
+    pub(crate) me: NodeId,
+    pub(crate) is_leader: bool,
+    pub(crate) rollouts: &'a TrackedRollouts,
+}
 
 /// The current value of a counter or gauge.
 #[derive(Clone, Debug)]
@@ -62,38 +68,39 @@ impl Exporter {
     }
 
     /// Renders the current metrics in the Prometheus text format.
-    pub(crate) fn render(&self, shared: &NodeContext) -> String {
-        self.refresh(shared);
+    pub(crate) fn render(&self) -> String {
         self.0.render()
     }
 
     /// Returns a snapshot of all metrics.
-    pub(crate) fn samples(&self, shared: &NodeContext) -> Samples {
-        self.refresh(shared);
+    pub(crate) fn samples(&self) -> Samples {
         self.0.samples()
     }
 
-    /// Updates the metrics that are computed at scrape time, and removes stale series that belong to no app.
-    fn refresh(&self, shared: &NodeContext) {
-        process::observe(&self.0, &shared.proxy);
-        let certificates = shared.proxy.certificates();
+    /// Updates the metrics of the process, the proxy and the fleet that are computed at scrape time, and removes stale
+    /// series that belong to no app. `member` is `None` if the node has no cluster.
+    pub(crate) fn refresh(&self, proxy: &Proxy, member: Option<ScrapedMember<'_>>) {
+        process::observe(&self.0, proxy);
+        let certificates = proxy.certificates();
         for entry in &certificates {
             flotilla_proxy::metrics::certificate(&entry.name, entry.facts.not_before, entry.facts.not_after);
         }
+        let Some(ScrapedMember { fleet, me, is_leader, rollouts }) = member else { return };
+        observe_fleet(fleet, me);
+        rollouts::observe(fleet, rollouts);
         let served: HashSet<&str> = certificates.iter().map(|entry| entry.name.as_str()).collect();
-        let replica = shared.replica.borrow().clone();
-        if let Some(replica) = replica {
-            observe(&replica);
-            let (fleet, is_leader) = (replica.fleet(), replica.leader_term().is_some());
-            let is_served =
-                |label: &metrics::Label| label.key() != "certificate" || served.contains(label.value());
-            self.0.remove_stale("", |key| gc::is_live(&fleet, is_leader, key) && key.labels().all(is_served));
-        }
+        let is_served =
+            |label: &metrics::Label| label.key() != "certificate" || served.contains(label.value());
+        self.0.remove_stale("", |key| gc::is_live(fleet, is_leader, key) && key.labels().all(is_served));
     }
 
-    /// Removes stale series of apps for as long as the node runs.
-    pub(crate) async fn run_gc(self, shared: NodeContext) -> anyhow::Result<()> {
-        gc::run(&self, &shared).await;
+    /// Removes stale series of apps for as long as the node runs. `fleet` returns the applied state, if there is one.
+    pub(crate) async fn run_gc(
+        self,
+        proxy: Proxy,
+        fleet: impl Fn() -> Option<Arc<Fleet>>,
+    ) -> anyhow::Result<()> {
+        gc::run(&self, &proxy, fleet).await;
         Ok(())
     }
 }
@@ -113,56 +120,6 @@ pub(crate) fn install(series_max: usize) -> anyhow::Result<Exporter> {
     let commit = option_env!("FLOTILLA_COMMIT").unwrap_or_default();
     gauge!("flotilla_build_info", "version" => env!("CARGO_PKG_VERSION"), "commit" => commit).set(1.0);
     Ok(Exporter(registry))
-}
-
-/// Sets the Raft, store and cluster gauges at scrape time.
-#[allow(clippy::cast_precision_loss, reason = "a gauge is a float; indexes stay far below 2^53")]
-fn observe(replica: &Replica) {
-    let flag = |set: bool| if set { 1.0 } else { 0.0 };
-    let metrics = replica.raft.metrics().borrow().clone();
-    let membership = metrics.membership_config.membership();
-    let leader_status = replica.leader_status();
-    gauge!("flotilla_raft_has_leader").set(flag(leader_status.leader.is_some()));
-    gauge!("flotilla_raft_leader_unchanged_seconds").set(leader_status.since.elapsed().as_secs_f64());
-    gauge!("flotilla_cluster_alarms").set(replica.alarms().len() as f64);
-    gauge!("flotilla_raft_is_leader").set(flag(leader_status.leader == Some(replica.me())));
-    gauge!("flotilla_raft_voter").set(flag(membership.voter_ids().any(|node| node == metrics.id)));
-    gauge!("flotilla_raft_voters").set(membership.voter_ids().count() as f64);
-    gauge!("flotilla_raft_term").set(metrics.current_term as f64);
-    gauge!("flotilla_raft_log_index").set(metrics.last_log_index.unwrap_or(0) as f64);
-    gauge!("flotilla_raft_commit_index").set(replica.store.committed_index() as f64);
-    gauge!("flotilla_raft_applied_index").set(metrics.last_applied.map_or(0, |id| id.index) as f64);
-    if let Some(replication) = &metrics.replication {
-        let last = metrics.last_log_index.unwrap_or(0);
-        for (node, matched) in replication.iter().filter(|(node, _)| **node != metrics.id) {
-            let lag = last.saturating_sub(matched.map_or(0, |id| id.index));
-            gauge!("flotilla_raft_peer_lag_entries", "peer" => node.to_string()).set(lag as f64);
-        }
-    }
-    gauge!("flotilla_store_free_bytes").set(replica.store.free_bytes().unwrap_or(0) as f64);
-    let writable = flag(!replica.disk().is_unwritable);
-    gauge!("flotilla_store_writable").set(writable);
-    gauge!("flotilla_store_takes_changes").set(writable);
-    gauge!("flotilla_store_size_bytes").set(replica.store.size_bytes().unwrap_or(0) as f64);
-    let fleet = replica.fleet();
-    for name in fleet.balancers.keys().filter(|_| replica.leader_term().is_some()) {
-        let status = replica.balancer_statuses.get(name).unwrap_or_default();
-        gauge!("flotilla_balancer_in_sync", "balancer" => name.clone())
-            .set(flag(status.health == Health::InSync));
-        if let Some(observed) = status.observed_at {
-            let seconds = crate::host::clock::now().0 as f64 / 1_000.0 - observed.elapsed().as_secs_f64();
-            gauge!("flotilla_balancer_observed_timestamp_seconds", "balancer" => name.clone()).set(seconds);
-        }
-    }
-    observe_fleet(&fleet, replica.me());
-    let skew = replica.day_offset().0.saturating_sub(fleet.cluster.day_offset.0);
-    gauge!("flotilla_clock_skew_seconds").set(skew as f64 / 1_000.0);
-    gauge!("flotilla_apps").set(fleet.apps.len() as f64);
-    let (renewals, first): (Vec<_>, Vec<_>) =
-        certificates::failing_orders(&fleet).partition(|order| order.is_renewal);
-    gauge!("flotilla_acme_orders_failing", "kind" => "renewal").set(renewals.len() as f64);
-    gauge!("flotilla_acme_orders_failing", "kind" => "first").set(first.len() as f64);
-    rollouts::observe(&fleet, &replica.tracked_rollouts);
 }
 
 /// Records a balancer's propagation delay: from when the leader detected a change until the change was observed on the

@@ -4,15 +4,18 @@
 //! So are those that the collector does not accept within [`EXPORT_TIMEOUT`] and a few retries. Metrics are cumulative,
 //! so the next export makes up for a lost one.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use flotilla_proxy::access_log::Batch;
+use flotilla_proxy::{Proxy, access_log::Batch};
 use metrics::counter;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::{config::OtlpConfig, node::NodeContext, telemetry::metrics::Exporter};
+use crate::{
+    config::{Config, OtlpConfig},
+    telemetry::metrics::Samples,
+};
 
 mod client;
 mod common;
@@ -37,11 +40,12 @@ const POINTS_MAX: usize = 4_000;
 /// Exports traces and metrics until the node stops, and then flushes the remaining traces.
 pub(crate) async fn run(
     config: OtlpConfig,
-    shared: NodeContext,
-    exporter: Exporter,
+    node: Arc<Config>,
+    proxy: Proxy,
+    samples: impl Fn() -> Samples,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
-    let resource = common::resource(&shared.config);
+    let resource = common::resource(&node);
     let period = config.metrics_every;
     let otlp = OtlpExporter { collector: CollectorClient::new(config), stop };
     let metrics = async {
@@ -53,14 +57,14 @@ pub(crate) async fn run(
         let mut failure_logged = FailureLogged::default();
         // Cancel-safe: waiting for a tick loses nothing.
         while otlp.stop.run_until_cancelled(interval.tick()).await.is_some() {
-            let requests = metric::requests(&resource, &exporter.samples(&shared), POINTS_MAX);
+            let requests = metric::requests(&resource, &samples(), POINTS_MAX);
             for request in requests {
                 failure_logged.record("metrics", otlp.send(&OtlpRequest::Metrics(request)).await);
             }
         }
     };
     let traces = async {
-        let mut traces = shared.proxy.traces();
+        let mut traces = proxy.traces();
         let mut failure_logged = FailureLogged::default();
         loop {
             // Cancel-safe: a batch that was not returned stays queued.

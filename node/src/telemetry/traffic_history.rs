@@ -3,7 +3,7 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    sync::{Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
@@ -13,7 +13,7 @@ use flotilla_raft_store::GenerationId;
 use flotilla_spec::AppName;
 use tokio::time::sleep;
 
-use crate::{host::clock, node::NodeContext};
+use crate::host::clock;
 
 pub(crate) const STEP_MS: u32 = 5_000;
 /// Number of steps to keep: five minutes.
@@ -62,29 +62,21 @@ pub(crate) fn current_step(now_ms: u64) -> (u64, Duration) {
 }
 
 /// Records one step after another until the node stops.
-pub(crate) async fn run(shared: NodeContext) -> anyhow::Result<()> {
-    let mut before = read_stats(&shared);
+pub(crate) async fn run(
+    history: Arc<TrafficHistory>,
+    read_stats: impl Fn() -> StatsByGeneration,
+) -> anyhow::Result<()> {
+    let mut before = read_stats();
     loop {
         let (number, remaining) = current_step(clock::now().0);
         sleep(remaining).await;
-        let now = read_stats(&shared);
-        shared.traffic.push(number, delta(&before, &now));
+        let now = read_stats();
+        history.push(number, delta(&before, &now));
         before = now;
     }
 }
 
-type StatsByGeneration = BTreeMap<(AppName, GenerationId), GenerationStats>;
-
-fn read_stats(shared: &NodeContext) -> StatsByGeneration {
-    let Some(serving) = shared.serving.borrow().clone() else { return StatsByGeneration::new() };
-    let running = serving.running.borrow().clone();
-    let generations = running.generations().keys();
-    let stats = |key: &(AppName, GenerationId)| {
-        let stats = shared.proxy.generation_stats(key.0.as_str(), key.1.0)?;
-        (stats.requests > 0).then(|| (key.clone(), stats))
-    };
-    generations.filter_map(stats).collect()
-}
+pub(crate) type StatsByGeneration = BTreeMap<(AppName, GenerationId), GenerationStats>;
 
 /// The traffic of each app between two samples of the counters. Performs no I/O.
 fn delta(before: &StatsByGeneration, now: &StatsByGeneration) -> BTreeMap<AppName, StepStats> {

@@ -180,6 +180,14 @@ impl Fleet {
 }
 
 impl BalancerKind {
+    /// Whether the fleet sets and observes the balancer's servers, as opposed to being polled by the balancer.
+    pub fn is_managed(&self) -> bool {
+        match self {
+            Self::Haproxy(_) | Self::Nginx { .. } | Self::Envoy { .. } => true,
+            Self::AgentCheck { .. } | Self::TcpCheck { .. } => false,
+        }
+    }
+
     /// The port that every node opens for the balancer; `None` if the kind needs none.
     pub fn port(&self) -> Option<u16> {
         match self {

@@ -1,8 +1,12 @@
 use std::time::Duration;
 
+use flotilla_proxy::certificate::store::Store;
+
 use super::*;
 
 /// Translates a spec; `tables` is everything but its name.
+static STORE: std::sync::LazyLock<Store> = std::sync::LazyLock::new(Store::default);
+
 fn translated(tables: &str, ports: &[u16], traffic_address: Option<&str>) -> proxy::AppConfig {
     let app = spec::AppSpec::from_json(format!(r#"{{"name":"web",{tables}}}"#).as_bytes()).unwrap();
     let traffic_address = traffic_address.map(|address| address.parse().unwrap());
@@ -14,7 +18,7 @@ fn translated(tables: &str, ports: &[u16], traffic_address: Option<&str>) -> pro
         &NodeSettings {
             traffic_address,
             certificates: "/certificates".into(),
-            store: crate::security::certificate_store(),
+            store: STORE.clone(),
             secrets: "/secrets".into(),
             logs: "/logs".into(),
             node: "n1".into(),
@@ -31,10 +35,7 @@ fn code() -> FilterModules {
 /// A certificate that the fleet or the node has under `name`.
 fn named(name: &str) -> proxy::CertificateSource {
     proxy::CertificateSource::FirstOf(vec![
-        proxy::CertificateSource::Stored {
-            store: crate::security::certificate_store(),
-            name: name.to_owned(),
-        },
+        proxy::CertificateSource::Stored { store: STORE.clone(), name: name.to_owned() },
         proxy::CertificateSource::Named { directory: "/certificates".into(), name: name.to_owned() },
     ])
 }
@@ -321,7 +322,7 @@ fn every_access_field_is_translated_and_auth_services_become_pools() {
 fn https_defaults_to_all_certificates_of_the_node_and_both_http_versions() {
     let app = translated(r#""listen":["https:443"],"targets":["a:1"]"#, &[443], None);
     let tls = app.ports[0].tls.as_ref().unwrap();
-    let store = crate::security::certificate_store();
+    let store = STORE.clone();
     let fleet_certificates =
         proxy::CertificateSource::ByHost { store, request: Request::Any, hosts: [].into() };
     assert_eq!(

@@ -33,7 +33,7 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_util::either::Either;
 use tracing::warn;
 
-use crate::{node::NodeContext, security};
+use crate::api::context::NodeContext;
 
 /// The content type of a TLS handshake record (RFC 8446 §5.1). No HTTP request starts with it.
 const HANDSHAKE: u8 = 22;
@@ -118,7 +118,7 @@ impl ResolvesServerCert for FleetCertificate {
         // under an unused name.
         let object = Object::Certificate(self.name.clone());
         let is_team_owned = self.shared.fleet().is_some_and(|fleet| fleet.teams.owner(&object).is_some());
-        let entry = security::certificate_store().get(&self.name).filter(|_| !is_team_owned);
+        let entry = self.shared.secrets.certificates().get(&self.name).filter(|_| !is_team_owned);
         let key = entry.and_then(|entry| entry.key().cloned());
         let was_missing = self.is_missing.swap(key.is_none(), Ordering::Relaxed);
         if key.is_none() && !was_missing {

@@ -4,21 +4,22 @@ use flotilla_api::v1;
 use flotilla_raft_store::{
     App, AppChanged, Assignment, Cause, Desired, Fleet, GenerationId, NodeId, Outcome, RolloutState, ScaledBy,
 };
-use flotilla_spec::{AppName, Listen, Protocol, Replicas};
+use flotilla_spec::{AppName, Listen, Replicas};
 
 use super::{
     app_status::{self, AppStatus},
     count,
-    report::probe_to_pb,
     rollout::{rollout_state_to_text, rollout_to_pb},
     target::target_setting_to_pb,
 };
 use crate::{
-    cluster::reports::Reports,
-    coordinator::{
+    balancer::convert::protocol_to_text,
+    cluster::{
+        convert::probe_to_pb,
         observed::{GenerationReport, ObservedState, Readiness, Resolution},
-        plan::WaitStatus,
+        reports::Reports,
     },
+    coordinator::plan::WaitStatus,
 };
 
 pub(crate) fn app_changed_to_pb(changed: &AppChanged) -> v1::AppChanged {
@@ -113,14 +114,6 @@ pub(super) fn scaled_to(app: &App) -> Option<u32> {
         Replicas::All => 0,
         Replicas::Count(count) => count,
     })
-}
-
-pub(crate) fn protocol_to_text(protocol: Protocol) -> &'static str {
-    match protocol {
-        Protocol::Tcp => "tcp",
-        Protocol::Http => "http",
-        Protocol::Udp => "udp",
-    }
 }
 
 pub(crate) fn description_to_pb(

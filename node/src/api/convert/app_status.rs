@@ -8,9 +8,9 @@ use std::{ops::RangeInclusive, sync::Arc, time::Duration};
 use flotilla_raft_store::{App, Desired, Fleet, GenerationId, Member, NodeId};
 use flotilla_spec::{AppName, Replicas};
 
-use crate::coordinator::{
-    observed::{GenerationReport, ObservedNode, ObservedState, Readiness, TargetReport},
-    placement,
+use crate::{
+    cluster::observed::{GenerationReport, ObservedNode, ObservedState, Readiness, TargetReport},
+    coordinator::placement,
 };
 
 /// Maximum number of nodes whose problems are listed for one app; the rest are only counted.
@@ -203,9 +203,9 @@ mod tests {
     use flotilla_raft_store::{ApplyApp, Change, Step, Transition};
 
     use super::*;
-    use crate::coordinator::{
-        observed::Resolution,
-        plan::testing::{TestLog, app, member, report, spec},
+    use crate::{
+        cluster::observed::Resolution,
+        coordinator::plan::testing::{TestLog, app, member, report, spec},
     };
 
     const SILENCE_MAX: Duration = Duration::from_secs(1);

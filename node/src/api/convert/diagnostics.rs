@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use flotilla_api::v1::{self, AppTotals, GenerationTally, TargetTraffic};
 use flotilla_proxy::{AppLoad, GenerationStats};
 
-use crate::{cluster::diagnostics::Finding, telemetry::metrics::MetricReading};
+use crate::{api::diagnostics::Finding, telemetry::metrics::MetricReading};
 
 pub(crate) fn finding_to_pb(finding: Finding) -> v1::Finding {
     let Finding { is_problem, code, message, help } = finding;

@@ -5,13 +5,13 @@ use flotilla_raft_store::{Fleet, GenerationId, NodeId, Rollout, RolloutAction, R
 use flotilla_spec::{AppName, RolloutStrategy};
 
 use super::{
-    MalformedMessage,
     app::{digest_matches, readiness_to_text},
     count,
 };
 use crate::{
     cluster::reports::Reports,
     coordinator::{pace, plan::WaitStatus},
+    error::MalformedMessage,
 };
 
 /// Converts the rollout of a generation. `waiting` must be sorted by app, as it is in a plan.
@@ -75,7 +75,7 @@ pub(super) fn steps_to_pb(
                 .as_ref()
                 .map_or("unknown", |report| readiness_to_text(report.readiness))
                 .to_owned(),
-            live: reports.is_healthy(node),
+            live: reports.liveness.is_healthy(node),
             digest: report.as_ref().map(|report| hex::encode(report.digest)).unwrap_or_default(),
             digest_matches: digest_matches(fleet, key, report.as_ref()),
             warnings: report.map(|report| report.warnings).unwrap_or_default(),

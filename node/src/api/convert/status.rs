@@ -8,18 +8,17 @@ use openraft::ServerState;
 
 use super::{app_status, count};
 use crate::{
-    cluster::reports::Report,
-    coordinator::plan::stranded_apps,
-    raft::{membership, replica::Replica},
+    api::context::ControlPlane, cluster::reports::Report, coordinator::plan::stranded_apps, raft::membership,
 };
 
-pub(crate) fn nodes_to_pb(replica: &Replica) -> Vec<v1::Node> {
+pub(crate) fn nodes_to_pb(control: &ControlPlane) -> Vec<v1::Node> {
+    let replica = &*control.replica;
     let fleet = replica.fleet();
     let metrics = replica.raft.metrics().borrow().clone();
     let voters: BTreeSet<NodeId> = metrics.membership_config.membership().voter_ids().collect();
     let is_leader = metrics.state == ServerState::Leader;
-    let drains = replica.drains.borrow().clone();
-    let observed = replica.reports.observed_if_leader();
+    let drains = control.coordinator.drains.borrow().clone();
+    let observed = control.reports.observed_if_leader();
     let commit = metrics.last_applied.map_or(0, |id| id.index);
     let leader = replica.leader();
     let drain = |node: NodeId, drain: Drain| v1::Drain {
@@ -31,8 +30,8 @@ pub(crate) fn nodes_to_pb(replica: &Replica) -> Vec<v1::Node> {
         ..drain_to_pb(&fleet, &drain, drains.get(&node))
     };
     let node = |(&id, member): (&NodeId, &Arc<Member>)| {
-        let report = replica.reports.last_report(id);
-        let live = replica.reports.is_live(id);
+        let report = control.reports.last_report(id);
+        let live = replica.liveness.is_live(id);
         v1::Node {
             id: id.0,
             name: member.name.clone(),
@@ -133,12 +132,13 @@ pub(crate) fn audit_to_pb(fleet: &Fleet, after: u64) -> v1::AuditReply {
     v1::AuditReply { entries: entries.collect(), index: fleet.index }
 }
 
-pub(crate) fn status_to_pb(replica: &Replica) -> v1::ClusterStatusReply {
+pub(crate) fn status_to_pb(control: &ControlPlane) -> v1::ClusterStatusReply {
+    let replica = &*control.replica;
     let fleet = replica.fleet();
     let metrics = replica.raft.metrics().borrow().clone();
     let voters: BTreeSet<NodeId> = metrics.membership_config.membership().voter_ids().collect();
     let is_leader = metrics.state == ServerState::Leader;
-    let live = voters.iter().filter(|&&node| is_leader && replica.reports.is_healthy(node)).count();
+    let live = voters.iter().filter(|&&node| is_leader && replica.liveness.is_healthy(node)).count();
     let majority = voters.len() / 2 + 1;
     let leader = replica.leader();
     let alarms = replica.alarms();
@@ -150,7 +150,7 @@ pub(crate) fn status_to_pb(replica: &Replica) -> v1::ClusterStatusReply {
         Some(_) if live < voters.len() || !alarms.is_empty() => "degraded",
         Some(_) => "healthy",
     };
-    let mut troubles = replica
+    let mut troubles = control
         .reports
         .observed_if_leader()
         .map(|observation| app_status::fleet_problems(&fleet, &observation))
@@ -170,7 +170,7 @@ pub(crate) fn status_to_pb(replica: &Replica) -> v1::ClusterStatusReply {
         voters_live: count(live),
         tolerates: count(live.saturating_sub(majority)),
         health: health.to_owned(),
-        nodes: nodes_to_pb(replica),
+        nodes: nodes_to_pb(control),
         answered_by: fleet.node_name(replica.me()),
         now_ms: fleet.wall_time(replica.now()).0,
         voters_max: count(membership::VOTERS_MAX),

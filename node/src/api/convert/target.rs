@@ -6,7 +6,7 @@ use flotilla_api::v1;
 use flotilla_raft_store::{App, Desired, Fleet, GenerationId, NodeId, TargetSetting, targets_of};
 use flotilla_spec::AppName;
 
-use crate::coordinator::observed::{ObservedState, TargetReport};
+use crate::cluster::observed::{ObservedState, TargetReport};
 
 pub(super) fn target_setting_to_pb((target, setting): (&String, &TargetSetting)) -> v1::TargetSetting {
     let drained_ms = setting.drained.map(|since| since.0);

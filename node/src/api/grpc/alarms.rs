@@ -6,9 +6,9 @@ use tonic::{Code, Status};
 
 use super::spawn_blocking;
 use crate::{
-    api::convert,
+    api::{context::NodeContext, convert},
+    cluster::handle::MembershipRequest,
     error::{ApiError, status},
-    node::{MembershipRequest, NodeContext},
     raft::{consistency::poll, replica::Replica},
 };
 
@@ -76,7 +76,7 @@ pub(super) async fn rejoin(
         has_diverged: destination.has_diverged,
     };
     if !request.dry_run {
-        let sent = shared.requests.send(MembershipRequest::Rejoin { destination }).await;
+        let sent = shared.membership.requests.send(MembershipRequest::Rejoin { destination }).await;
         sent.map_err(|_| ApiError::Stopping("it no longer accepts requests".to_owned()))?;
     }
     Ok(reply)

@@ -10,12 +10,12 @@ use tonic::Status;
 use super::{authorized::CallerContext, modules};
 use crate::{
     agent::extensions,
-    api::convert,
+    api::{context::ControlPlane, convert, secrets},
     certificates,
+    cluster::reports::Reports,
     coordinator::placement::{self, LivenessSets, PortLoads},
     error::{ApiError, rejected},
-    raft::replica::Replica,
-    security::{self, teams::Scope},
+    security::teams::Scope,
 };
 
 /// Returns the change that applies the apps, if the caller may apply all of them.
@@ -26,9 +26,9 @@ pub(super) fn admit(caller: &CallerContext, apps: Vec<v1::AppChange>) -> Result<
         format!("change {}", specs.iter().map(|spec| spec.name.as_str()).collect::<Vec<_>>().join(", "));
     let authorized = caller.authorize(&action, |scope, fleet| scope.check_specs(fleet, &specs))?;
     let fleet = &authorized.fleet;
-    specs.iter().try_for_each(|spec| security::check_secrets(fleet, spec))?;
-    specs.iter().try_for_each(|spec| certificates::check_app(fleet, spec))?;
-    Ok(authorized.bind(Change::ApplyApps { apps: place_all(caller, fleet, changes)? }))
+    specs.iter().try_for_each(|spec| secrets::check_secrets(fleet, spec))?;
+    specs.iter().try_for_each(|spec| certificates::check_app(&caller.credentials, fleet, spec))?;
+    Ok(authorized.bind(Change::ApplyApps { apps: place_all(&caller.control, fleet, changes)? }))
 }
 
 /// Computes what applying the apps would do, without changing anything.
@@ -40,7 +40,7 @@ pub(super) fn plan(
     let fleet = caller.fleet();
     let scope = Scope::of(&fleet, caller.principal.as_ref())?;
     scope.check_specs(&fleet, &changes.iter().map(|(spec, _)| spec).collect::<Vec<_>>())?;
-    let apps = place_all(caller, &fleet, changes)?;
+    let apps = place_all(&caller.control, &fleet, changes)?;
     // Dry run: apply the change to a copy of the fleet state.
     let mut after = (*fleet).clone();
     for v1::ModuleToCome { module, size } in request.modules {
@@ -74,17 +74,17 @@ fn parse_changes(apps: Vec<v1::AppChange>) -> Result<Vec<(AppSpec, Option<u64>)>
 }
 
 fn place_all(
-    replica: &Replica,
+    control: &ControlPlane,
     fleet: &Fleet,
     changes: Vec<(AppSpec, Option<u64>)>,
 ) -> Result<Vec<ApplyApp>, Status> {
-    let mut placer = Placer::new(replica, fleet);
+    let mut placer = Placer::new(control, fleet);
     changes
         .into_iter()
         .map(|(mut spec, if_version)| {
             fleet.normalize_for_members(&mut spec);
             let placed = placer.place(&spec)?;
-            check_extensions(replica, fleet, &spec, &placed)?;
+            check_extensions(&control.reports, fleet, &spec, &placed)?;
             Ok(ApplyApp { spec, if_version, placed })
         })
         .collect()
@@ -93,7 +93,7 @@ fn place_all(
 /// Rejects a spec that needs an extension which one of its nodes lacks. Nodes that have not reported yet are checked
 /// during the rollout.
 fn check_extensions(
-    replica: &Replica,
+    reports: &Reports,
     fleet: &Fleet,
     spec: &AppSpec,
     placed: &[NodeId],
@@ -103,7 +103,7 @@ fn check_extensions(
         return Ok(());
     }
     for node in placed {
-        let Some((_, report)) = replica.reports.last_report(*node) else { continue };
+        let Some((_, report)) = reports.last_report(*node) else { continue };
         if let Some(extension) = needs.iter().find(|extension| !report.extensions.contains(*extension)) {
             let (node, extension) = (fleet.node_name(*node), extension.clone());
             return Err(ApiError::MissingExtension { app: spec.name.clone(), node, extension });
@@ -121,14 +121,18 @@ pub(super) struct Placer<'a> {
 }
 
 impl<'a> Placer<'a> {
-    pub(super) fn new(replica: &Replica, fleet: &'a Fleet) -> Self {
+    pub(super) fn new(control: &ControlPlane, fleet: &'a Fleet) -> Self {
+        let replica = &control.replica;
         let members = || fleet.members.keys().copied();
         let lost = |node: &NodeId| {
-            replica.reports.since_last_report(*node).is_some_and(|silence| silence >= replica.lost_after)
+            replica
+                .liveness
+                .since_last_report(*node)
+                .is_some_and(|silence| silence >= control.config.lost_after)
         };
         Self {
             fleet,
-            live: members().filter(|node| replica.reports.is_healthy(*node)).collect(),
+            live: members().filter(|node| replica.liveness.is_healthy(*node)).collect(),
             lost: members().filter(lost).collect(),
             loads: PortLoads::of(fleet),
         }

@@ -8,17 +8,18 @@ use flotilla_spec::AppName;
 use tonic::{Request, Status};
 
 use crate::{
+    api::{auth, context::ControlPlane},
     error::ApiError,
     raft::replica::Replica,
     security::{
-        self, Caller, Principal,
+        Caller, Principal,
         teams::{Denial, Scope, Visibility},
     },
 };
 
 #[derive(Clone)]
 pub(super) struct CallerContext {
-    replica: Arc<Replica>,
+    pub(super) control: Arc<ControlPlane>,
     pub(super) principal: Option<Principal>,
 }
 
@@ -32,18 +33,18 @@ impl Deref for CallerContext {
     type Target = Arc<Replica>;
 
     fn deref(&self) -> &Arc<Replica> {
-        &self.replica
+        &self.control.replica
     }
 }
 
 impl CallerContext {
-    pub(super) fn new<T>(replica: Arc<Replica>, request: &Request<T>) -> Self {
-        Self { replica, principal: request.extensions().get::<Principal>().cloned() }
+    pub(super) fn new<T>(control: Arc<ControlPlane>, request: &Request<T>) -> Self {
+        Self { control, principal: request.extensions().get::<Principal>().cloned() }
     }
 
     /// Returns the underlying `Replica`, for proposing changes that the audit log does not attribute to the caller.
     pub(super) fn replica(&self) -> &Replica {
-        &self.replica
+        &self.control.replica
     }
 
     /// Proposes a change like [`Replica::propose`]. In a cluster with mTLS, the audit log records the caller.
@@ -65,7 +66,7 @@ impl CallerContext {
             }
             Some(_) | None => change,
         };
-        self.replica.propose(request, change).await
+        self.control.replica.propose(request, change).await
     }
 
     pub(super) fn visibility(&self) -> Visibility {
@@ -83,7 +84,7 @@ impl CallerContext {
         let checked = Scope::of(&fleet, self.principal.as_ref())
             .and_then(|scope| check(&scope, &fleet).map(|()| scope));
         if let (Err(denial), Some(principal)) = (&checked, &self.principal) {
-            security::audit_denial(&self.replica, principal, action.to_owned(), denial.message.clone());
+            auth::audit_denial(&self.control.replica, principal, action.to_owned(), denial.message.clone());
         }
         Ok(Authorization { scope: checked?, fleet })
     }

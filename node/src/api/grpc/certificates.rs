@@ -9,7 +9,8 @@ use super::{
     forward::{self, on_leader},
 };
 use crate::{
-    certificates, error::rejected, node::NodeContext, raft::replica::Replica, security::teams::Visibility,
+    api::context::NodeContext, certificates, error::rejected, raft::replica::Replica,
+    security::teams::Visibility,
 };
 
 pub(super) struct Service {
@@ -22,25 +23,25 @@ impl Certificates for Service {
         &self,
         request: Request<v1::ImportCertificateRequest>,
     ) -> Result<Response<v1::ImportCertificateReply>, Status> {
-        let (replica, mut request) = on_leader!(self, request, CertificatesClient::new, import_certificate);
+        let (caller, mut request) = on_leader!(self, request, CertificatesClient::new, import_certificate);
         let id = request_id(request.request.take());
-        let caller = replica.clone();
-        let import = with_fleet(&replica, move |fleet| {
+        let importer = caller.clone();
+        let import = with_fleet(&caller, move |fleet| {
             let authorize = |name: &str, hosts: &[String]| {
-                caller.authorize(&format!("put certificate {name}"), |scope, fleet| {
+                importer.authorize(&format!("put certificate {name}"), |scope, fleet| {
                     scope.check_import(fleet, name, hosts)
                 })
             };
             let (certificates::Import { name, change, warnings }, authorized) =
-                certificates::import(fleet, request, authorize)?;
+                certificates::import(&importer.credentials, fleet, request, authorize)?;
             Ok((name, authorized.bind(change), warnings))
         });
         let (name, change, warnings) = import.await?;
-        replica.propose(id, change).await?.map_err(|rejection| rejected(&rejection))?;
+        caller.propose(id, change).await?.map_err(|rejection| rejected(&rejection))?;
         let request = v1::ListCertificatesRequest { name, ..Default::default() };
-        let visibility = replica.visibility();
+        let visibility = caller.visibility();
         let mut listed =
-            with_fleet(&replica, move |fleet| certificates::list(fleet, &visibility, &request)).await?;
+            with_fleet(&caller, move |fleet| certificates::list(fleet, &visibility, &request)).await?;
         Ok(Response::new(v1::ImportCertificateReply { certificate: listed.certificates.pop(), warnings }))
     }
 
@@ -67,14 +68,14 @@ impl Certificates for Service {
         &self,
         request: Request<v1::RemoveCertificateRequest>,
     ) -> Result<Response<v1::RemoveCertificateReply>, Status> {
-        let (replica, request) = on_leader!(self, request, CertificatesClient::new, remove_certificate);
+        let (caller, request) = on_leader!(self, request, CertificatesClient::new, remove_certificate);
         let v1::RemoveCertificateRequest { request, name, force } = request;
         let certificate = Object::Certificate(name.clone());
-        let authorized = replica.authorize(&format!("remove {certificate}"), |scope, fleet| {
+        let authorized = caller.authorize(&format!("remove {certificate}"), |scope, fleet| {
             scope.check_remove_certificate(fleet, &certificate, force)
         })?;
-        let change = with_fleet(&replica, move |fleet| certificates::remove(fleet, &name, force)).await?;
-        let result = replica.propose(request_id(request), authorized.bind(change)).await?;
+        let change = with_fleet(&caller, move |fleet| certificates::remove(fleet, &name, force)).await?;
+        let result = caller.propose(request_id(request), authorized.bind(change)).await?;
         result.map_err(|rejection| rejected(&rejection))?;
         Ok(Response::new(v1::RemoveCertificateReply {}))
     }
@@ -83,11 +84,11 @@ impl Certificates for Service {
         &self,
         request: Request<v1::RenewCertificateRequest>,
     ) -> Result<Response<v1::RenewCertificateReply>, Status> {
-        let (replica, request) = on_leader!(self, request, CertificatesClient::new, renew_certificate);
+        let (caller, request) = on_leader!(self, request, CertificatesClient::new, renew_certificate);
         let action = format!("renew certificate {}", request.name);
-        replica.authorize(&action, |scope, fleet| scope.check_renew(fleet, &request.name))?;
-        let change = certificates::renew(&replica.fleet(), &request.name)?;
-        let result = replica.propose(request_id(request.request), change).await?;
+        caller.authorize(&action, |scope, fleet| scope.check_renew(fleet, &request.name))?;
+        let change = certificates::renew(&caller.fleet(), &request.name)?;
+        let result = caller.propose(request_id(request.request), change).await?;
         result.map_err(|rejection| rejected(&rejection))?;
         Ok(Response::new(v1::RenewCertificateReply {}))
     }
@@ -96,9 +97,9 @@ impl Certificates for Service {
         &self,
         request: Request<v1::NameIssuerRequest>,
     ) -> Result<Response<v1::NameIssuerReply>, Status> {
-        let (replica, request) = on_leader!(self, request, CertificatesClient::new, name_issuer);
-        let change = certificates::set_issuer(&replica.fleet(), &request.settings)?;
-        let result = replica.propose(request_id(request.request), change).await?;
+        let (caller, request) = on_leader!(self, request, CertificatesClient::new, name_issuer);
+        let change = certificates::set_issuer(&caller.credentials, &caller.fleet(), &request.settings)?;
+        let result = caller.propose(request_id(request.request), change).await?;
         result.map_err(|rejection| rejected(&rejection))?;
         Ok(Response::new(v1::NameIssuerReply {}))
     }

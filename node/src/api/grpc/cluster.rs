@@ -1,10 +1,6 @@
 //! The `Cluster` gRPC service: cluster creation, joining, backup and recovery, users, tokens, secrets and the audit log.
 
-use std::{
-    pin::Pin,
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{pin::Pin, sync::Arc, time::Duration};
 
 use flotilla_api::{
     backup,
@@ -22,10 +18,15 @@ use super::{
     recover, restore, spawn_blocking,
 };
 use crate::{
-    api::convert,
-    cluster::bootstrap::{self, BootstrapTicket, InitOutcome},
+    api::{auth, context::NodeContext, convert, secrets},
+    cluster::{
+        self, admission,
+        bootstrap::{self, BootstrapTicket, InitOutcome},
+        enable_mtls,
+        handle::MembershipRequest,
+        users,
+    },
     error::{ApiError, rejected},
-    node::{MembershipRequest, NodeContext},
     raft::peer::{MESSAGE_BYTES_MAX, channel::PeerChannel},
     security::{self, BootstrapAdmin, BootstrapResult, Principal},
 };
@@ -55,7 +56,7 @@ impl Cluster for Service {
             join_window: join_window_ms.map_or(JOIN_WINDOW, Duration::from_millis),
         });
         let (identity, credentials, unreachable, joined) =
-            match bootstrap::init(&self.shared, name, admin).await? {
+            match bootstrap::init(&self.shared.membership, name, admin).await? {
                 InitOutcome::Created { identity, credentials, unreachable } => {
                     (identity, credentials, unreachable, false)
                 }
@@ -77,26 +78,24 @@ impl Cluster for Service {
     async fn draw(&self, request: Request<v1::DrawRequest>) -> Result<Response<v1::DrawReply>, Status> {
         let v1::DrawRequest { lot, name } = request.into_inner();
         let lot = lot.filter(|lot| !lot.address.is_empty());
-        let v1::Lot { number, address } = convert::required(lot, "lot.address").map_err(ApiError::from)?;
-        let response = self.shared.bootstrap.handle_ticket(BootstrapTicket { number, address });
-        let replica = self.shared.replica.borrow();
+        let v1::Lot { number, address } =
+            crate::error::required(lot, "lot.address").map_err(ApiError::from)?;
+        let response = self.shared.membership.bootstrap.handle_ticket(BootstrapTicket { number, address });
+        let replica = self.shared.membership.replica.borrow();
         let is_namesake = replica.as_ref().map(|replica| replica.identity.cluster_name == name);
         let lots = response
             .tickets
             .into_iter()
             .map(|BootstrapTicket { number, address }| v1::Lot { number, address });
         // A node that is rejoining its cluster counts as decided: it will be a member again shortly.
-        let decided = response.decided || self.shared.was_member.load(Ordering::Relaxed);
+        let decided = response.decided || self.shared.was_member();
         Ok(Response::new(v1::DrawReply { is_namesake, decided, lots: lots.collect() }))
     }
 
     async fn join(&self, request: Request<v1::JoinRequest>) -> Result<Response<v1::JoinReply>, Status> {
         let addresses = request.into_inner().addresses;
-        let identity = bootstrap::send_membership_request(&self.shared, |reply| MembershipRequest::Join {
-            addresses,
-            reply,
-        })
-        .await?;
+        let identity =
+            self.shared.membership.request(|reply| MembershipRequest::Join { addresses, reply }).await?;
         if let Ok(replica) = self.shared.replica() {
             let mut fleet = replica.fleet.clone();
             let has_joined = fleet.wait_for(|fleet| fleet.members.contains_key(&identity.node));
@@ -110,33 +109,33 @@ impl Cluster for Service {
     }
 
     async fn admit(&self, request: Request<v1::AdmitRequest>) -> Result<Response<v1::AdmitReply>, Status> {
-        security::check_rate_limit(&self.shared, &request, &request.get_ref().secret)?;
-        let (replica, request) = on_leader!(self, request, ClusterClient::new, admit);
+        auth::check_rate_limit(&self.shared, &request, &request.get_ref().secret)?;
+        let (caller, request) = on_leader!(self, request, ClusterClient::new, admit);
         let v1::AdmitRequest { member, request, key, secret, rejoining } = request;
-        let member = convert::member(member).map_err(ApiError::from)?;
-        let admission = security::prepare_admission(
-            &replica,
+        let member = cluster::convert::member(member).map_err(ApiError::from)?;
+        let admission = admission::prepare_admission(
+            &caller,
             (member, rejoining),
             (key, &secret),
-            replica.principal.as_ref(),
+            caller.principal.as_ref(),
         )
         .await?;
-        match replica.propose(request_id(request), admission.change.clone()).await? {
+        match caller.propose(request_id(request), admission.change.clone()).await? {
             // This is the cached reply to an earlier attempt. On `ABORTED` the node retries with a new request id.
-            Ok(Reply::Member { node }) if replica.has_left(node) => {
+            Ok(Reply::Member { node }) if caller.has_left(node) => {
                 Err(Status::aborted(format!("the id {node} from an earlier attempt has been removed since")))
             }
-            Ok(Reply::Member { node }) => Ok(Response::new(admission.reply(&replica, node)?)),
+            Ok(Reply::Member { node }) => Ok(Response::new(admission.reply(&caller, node)?)),
             Ok(Reply::Done | Reply::Apps { .. }) => Err(Status::internal("a member was added without an id")),
             Err(rejection) => Err(rejected(&rejection)),
         }
     }
 
     async fn invite(&self, request: Request<v1::InviteRequest>) -> Result<Response<v1::InviteReply>, Status> {
-        let (replica, request) = on_leader!(self, request, ClusterClient::new, invite);
-        if replica.fleet().trust.is_some() {
+        let (caller, request) = on_leader!(self, request, ClusterClient::new, invite);
+        if caller.fleet().trust.is_some() {
             let ttl = Duration::from_millis(request.ttl_ms).min(HOST_INVITATION_TTL_MAX);
-            security::invite_hosts(&replica, replica.principal.as_ref(), request.hosts, ttl).await?;
+            admission::invite_hosts(&caller, caller.principal.as_ref(), request.hosts, ttl).await?;
         }
         Ok(Response::new(v1::InviteReply {}))
     }
@@ -176,7 +175,7 @@ impl Cluster for Service {
     ) -> Result<Response<v1::RestoreReply>, Status> {
         let replica = self.shared.replica()?;
         let leader = forward::leader(&replica, &request)?;
-        let caller = CallerContext::new(replica.clone(), &request);
+        let caller = CallerContext::new(self.shared.control_plane()?, &request);
         let upload = restore::Upload::receive(request.into_inner()).await?;
         if let Leader::Other(channel) = leader {
             let mut parts = Request::new(futures_util::stream::iter(upload.into_parts()));
@@ -194,9 +193,9 @@ impl Cluster for Service {
         &self,
         request: Request<v1::SetRecoveryKeyRequest>,
     ) -> Result<Response<v1::SetRecoveryKeyReply>, Status> {
-        let (replica, request) = on_leader!(self, request, ClusterClient::new, set_recovery_key);
-        let change = security::recovery::set_recipient(&replica.fleet(), &request.recipient)?;
-        check_applied(replica.propose(request_id(request.request), change).await?)?;
+        let (caller, request) = on_leader!(self, request, ClusterClient::new, set_recovery_key);
+        let change = security::recovery::set_recipient(&caller.fleet(), &request.recipient)?;
+        check_applied(caller.propose(request_id(request.request), change).await?)?;
         Ok(Response::new(v1::SetRecoveryKeyReply {}))
     }
 
@@ -204,8 +203,8 @@ impl Cluster for Service {
         &self,
         request: Request<v1::ShowRecoveryKeyRequest>,
     ) -> Result<Response<v1::ShowRecoveryKeyReply>, Status> {
-        let (replica, _) = on_leader!(self, request, ClusterClient::new, show_recovery_key);
-        let recipient = security::recovery::recipient(&replica.fleet())?.unwrap_or_default().to_owned();
+        let (caller, _) = on_leader!(self, request, ClusterClient::new, show_recovery_key);
+        let recipient = security::recovery::recipient(&caller.fleet())?.unwrap_or_default().to_owned();
         Ok(Response::new(v1::ShowRecoveryKeyReply { recipient }))
     }
 
@@ -218,9 +217,7 @@ impl Cluster for Service {
         if request.into_inner().dry_run {
             return Ok(Response::new(preview));
         }
-        let identity =
-            bootstrap::send_membership_request(&self.shared, |reply| MembershipRequest::Recover { reply })
-                .await?;
+        let identity = self.shared.membership.request(|reply| MembershipRequest::Recover { reply }).await?;
         Ok(Response::new(v1::RecoverReply { cluster_id: identity.cluster.0, ..preview }))
     }
 
@@ -252,9 +249,9 @@ impl Cluster for Service {
         &self,
         request: Request<v1::ClearAlarmsRequest>,
     ) -> Result<Response<v1::ClearAlarmsReply>, Status> {
-        let (replica, request) = on_leader!(self, request, ClusterClient::new, clear_alarms);
+        let (caller, request) = on_leader!(self, request, ClusterClient::new, clear_alarms);
         check_applied(
-            replica.propose(request_id(request.request), Change::ClearAlarms { ids: request.ids }).await?,
+            caller.propose(request_id(request.request), Change::ClearAlarms { ids: request.ids }).await?,
         )?;
         Ok(Response::new(v1::ClearAlarmsReply {}))
     }
@@ -263,10 +260,10 @@ impl Cluster for Service {
         &self,
         request: Request<v1::CreateTokenRequest>,
     ) -> Result<Response<v1::CreateTokenReply>, Status> {
-        let (replica, request) = on_leader!(self, request, ClusterClient::new, create_token);
+        let (caller, request) = on_leader!(self, request, ClusterClient::new, create_token);
         let limits = (request.uses.max(1), Duration::from_millis(request.ttl_ms));
-        let issued = security::issue_token(&replica, None, limits, replica.principal.as_ref())?;
-        check_applied(replica.propose(None, issued.change).await?)?;
+        let issued = users::issue_token(&caller, None, limits, caller.principal.as_ref())?;
+        check_applied(caller.propose(None, issued.change).await?)?;
         Ok(Response::new(v1::CreateTokenReply { token: issued.token, ttl_ms: request.ttl_ms }))
     }
 
@@ -274,17 +271,17 @@ impl Cluster for Service {
         &self,
         request: Request<v1::ListTokensRequest>,
     ) -> Result<Response<v1::ListTokensReply>, Status> {
-        let (replica, _) = on_leader!(self, request, ClusterClient::new, list_tokens);
-        Ok(Response::new(v1::ListTokensReply { invitations: security::list_tokens(&replica)? }))
+        let (caller, _) = on_leader!(self, request, ClusterClient::new, list_tokens);
+        Ok(Response::new(v1::ListTokensReply { invitations: users::list_tokens(&caller)? }))
     }
 
     async fn revoke_token(
         &self,
         request: Request<v1::RevokeTokenRequest>,
     ) -> Result<Response<v1::RevokeTokenReply>, Status> {
-        let (replica, request) = on_leader!(self, request, ClusterClient::new, revoke_token);
+        let (caller, request) = on_leader!(self, request, ClusterClient::new, revoke_token);
         let change = Change::Trust(TrustChange::Uninvite { name: request.id });
-        check_applied(replica.propose(request_id(request.request), change).await?)?;
+        check_applied(caller.propose(request_id(request.request), change).await?)?;
         Ok(Response::new(v1::RevokeTokenReply {}))
     }
 
@@ -292,22 +289,22 @@ impl Cluster for Service {
         &self,
         request: Request<v1::PutUserRequest>,
     ) -> Result<Response<v1::PutUserReply>, Status> {
-        let (replica, request) = on_leader!(self, request, ClusterClient::new, put_user);
+        let (caller, request) = on_leader!(self, request, ClusterClient::new, put_user);
         let mut user = request.user.unwrap_or_default();
         // This command also issues new tokens for existing users, so omitting the team must not grant fleet-wide access.
         if user.team.is_empty() && !request.leave_team && user.role != "admin" {
-            let fleet = replica.fleet();
+            let fleet = caller.fleet();
             let existing = fleet.trust.as_ref().and_then(|trust| trust.users.get(&user.name));
             user.team = existing.and_then(|existing| existing.team.clone()).unwrap_or_default();
         }
         let team = user.team.clone();
-        let (name, change) = security::put_user(user)?;
+        let (name, change) = users::put_user(user)?;
         let limits = (request.uses.max(1), Duration::from_millis(request.ttl_ms));
-        let issued = security::issue_token(&replica, Some(&name), limits, replica.principal.as_ref())?;
-        check_applied(replica.propose(request_id(request.request), change).await?)?;
+        let issued = users::issue_token(&caller, Some(&name), limits, caller.principal.as_ref())?;
+        check_applied(caller.propose(request_id(request.request), change).await?)?;
         // Proposed without the request id, so that a retried request also gets a valid token.
-        check_applied(replica.propose(None, issued.change).await?)?;
-        let cluster_name = replica.fleet().cluster.name.clone();
+        check_applied(caller.propose(None, issued.change).await?)?;
+        let cluster_name = caller.fleet().cluster.name.clone();
         Ok(Response::new(v1::PutUserReply {
             token: issued.token,
             cluster_name,
@@ -320,17 +317,17 @@ impl Cluster for Service {
         &self,
         request: Request<v1::ListUsersRequest>,
     ) -> Result<Response<v1::ListUsersReply>, Status> {
-        let (replica, _) = on_leader!(self, request, ClusterClient::new, list_users);
-        Ok(Response::new(v1::ListUsersReply { users: security::list_users(&replica)? }))
+        let (caller, _) = on_leader!(self, request, ClusterClient::new, list_users);
+        Ok(Response::new(v1::ListUsersReply { users: users::list_users(&caller)? }))
     }
 
     async fn remove_user(
         &self,
         request: Request<v1::RemoveUserRequest>,
     ) -> Result<Response<v1::RemoveUserReply>, Status> {
-        let (replica, request) = on_leader!(self, request, ClusterClient::new, remove_user);
+        let (caller, request) = on_leader!(self, request, ClusterClient::new, remove_user);
         let change = Change::Trust(TrustChange::RemoveUser { name: request.name });
-        check_applied(replica.propose(request_id(request.request), change).await?)?;
+        check_applied(caller.propose(request_id(request.request), change).await?)?;
         Ok(Response::new(v1::RemoveUserReply {}))
     }
 
@@ -350,17 +347,18 @@ impl Cluster for Service {
         &self,
         request: Request<v1::PutSecretRequest>,
     ) -> Result<Response<v1::PutSecretReply>, Status> {
-        let (replica, mut request) = on_leader!(self, request, ClusterClient::new, put_secret);
+        let (caller, mut request) = on_leader!(self, request, ClusterClient::new, put_secret);
         let id = request_id(request.request.take());
-        let (caller, name) = (replica.clone(), request.name.clone());
+        let (context, name) = (caller.clone(), request.name.clone());
         let check = move || {
-            caller
+            context
                 .authorize(&format!("put secret {name}"), |scope, fleet| scope.check_put_secret(fleet, &name))
         };
         let (authorized, secret) = (spawn_blocking(check).await?, Object::Secret(request.name.clone()));
-        let change = security::put_secret(authorized.fleet.clone(), request).await?;
-        check_applied(replica.propose(id, authorized.bind(change)).await?)?;
-        let team = replica.fleet().teams.team_of(&secret).unwrap_or_default().to_owned();
+        let change =
+            secrets::put_secret(caller.credentials.clone(), authorized.fleet.clone(), request).await?;
+        check_applied(caller.propose(id, authorized.bind(change)).await?)?;
+        let team = caller.fleet().teams.team_of(&secret).unwrap_or_default().to_owned();
         Ok(Response::new(v1::PutSecretReply { team }))
     }
 
@@ -368,9 +366,9 @@ impl Cluster for Service {
         &self,
         request: Request<v1::ListSecretsRequest>,
     ) -> Result<Response<v1::ListSecretsReply>, Status> {
-        let (replica, _) = on_leader!(self, request, ClusterClient::new, list_secrets);
+        let (caller, _) = on_leader!(self, request, ClusterClient::new, list_secrets);
         let (mut names, fleet, visibility) =
-            (security::list_secrets(&replica)?, replica.fleet(), replica.visibility());
+            (secrets::list_secrets(&caller)?, caller.fleet(), caller.visibility());
         names.retain(|name| visibility.shows_object(&fleet, &Object::Secret(name.clone())));
         Ok(Response::new(v1::ListSecretsReply { names }))
     }
@@ -379,29 +377,29 @@ impl Cluster for Service {
         &self,
         request: Request<v1::RemoveSecretRequest>,
     ) -> Result<Response<v1::RemoveSecretReply>, Status> {
-        let (replica, request) = on_leader!(self, request, ClusterClient::new, remove_secret);
+        let (caller, request) = on_leader!(self, request, ClusterClient::new, remove_secret);
         let secret = Object::Secret(request.name.clone());
-        let authorized = replica
+        let authorized = caller
             .authorize(&format!("remove {secret}"), |scope, fleet| scope.check_owned(fleet, &secret))?;
-        let change = authorized.bind(security::remove_secret(&replica, request.name)?);
-        check_applied(replica.propose(request_id(request.request), change).await?)?;
+        let change = authorized.bind(secrets::remove_secret(&caller, request.name)?);
+        check_applied(caller.propose(request_id(request.request), change).await?)?;
         Ok(Response::new(v1::RemoveSecretReply {}))
     }
 
     async fn rotate(&self, request: Request<v1::RotateRequest>) -> Result<Response<v1::RotateReply>, Status> {
-        let (replica, request) = on_leader!(self, request, ClusterClient::new, rotate);
-        let change = security::rotate(&replica, request.finish)?;
-        check_applied(replica.propose(request_id(request.request), change).await?)?;
+        let (caller, request) = on_leader!(self, request, ClusterClient::new, rotate);
+        let change = enable_mtls::rotate(&caller, request.finish)?;
+        check_applied(caller.propose(request_id(request.request), change).await?)?;
         Ok(Response::new(v1::RotateReply {}))
     }
 
     async fn secure(&self, request: Request<v1::SecureRequest>) -> Result<Response<v1::SecureReply>, Status> {
-        let (replica, request) = on_leader!(self, request, ClusterClient::new, secure);
-        self.secure_step(&replica, &request).await.map(Response::new)
+        let (caller, request) = on_leader!(self, request, ClusterClient::new, secure);
+        self.secure_step(&caller, &request).await.map(Response::new)
     }
 
     async fn enrol(&self, request: Request<v1::EnrolRequest>) -> Result<Response<v1::EnrolReply>, Status> {
-        security::check_rate_limit(&self.shared, &request, &request.get_ref().secret)?;
+        auth::check_rate_limit(&self.shared, &request, &request.get_ref().secret)?;
         let key = security::key_digest(&request.get_ref().public_key);
         let reply = self.enrol_on_leader(request).await?;
         // The user's next call comes to this node, which may not have applied the leader's entry yet.
@@ -418,46 +416,46 @@ impl Service {
         &self,
         request: Request<v1::EnrolRequest>,
     ) -> Result<Response<v1::EnrolReply>, Status> {
-        let (replica, request) = on_leader!(self, request, ClusterClient::new, enrol);
-        let enrolment = security::enrol(&replica, &request, replica.principal.as_ref())?;
+        let (caller, request) = on_leader!(self, request, ClusterClient::new, enrol);
+        let enrolment = users::enrol(&caller, &request, caller.principal.as_ref())?;
         if let Some(change) = enrolment.change.clone() {
-            check_applied(replica.propose(None, change).await?)?;
+            check_applied(caller.propose(None, change).await?)?;
         }
-        Ok(Response::new(enrolment.reply(&replica)?))
+        Ok(Response::new(enrolment.reply(&caller)?))
     }
 
     async fn secure_step(
         &self,
-        replica: &CallerContext,
+        caller: &CallerContext,
         request: &v1::SecureRequest,
     ) -> Result<v1::SecureReply, Status> {
         let mut reply = v1::SecureReply::default();
         match request.step() {
             Step::Begin => {
                 let key = (!request.public_key.is_empty()).then_some(request.public_key.as_slice());
-                let (change, founded) = security::begin_mtls(replica, &self.shared.config, key).await?;
-                check_applied(replica.replica().propose(None, change).await?)?;
+                let (change, founded) = enable_mtls::begin_mtls(caller, &self.shared.config, key).await?;
+                check_applied(caller.replica().propose(None, change).await?)?;
                 (reply.authority, reply.certificate) = (founded.ca_certificate, founded.certificate);
             }
             Step::Close => {
-                let is_open = || replica.fleet().trust.as_ref().is_some_and(|trust| trust.is_open);
-                reply.waiting = security::unreachable_over_tls(replica).await?;
+                let is_open = || caller.fleet().trust.as_ref().is_some_and(|trust| trust.is_open);
+                reply.waiting = enable_mtls::unreachable_over_tls(caller).await?;
                 if reply.waiting.is_empty() && is_open() {
                     check_applied(
-                        replica.replica().propose(None, Change::Trust(TrustChange::Certified)).await?,
+                        caller.replica().propose(None, Change::Trust(TrustChange::Certified)).await?,
                     )?;
-                    reply.waiting = security::lagging_members(replica).await;
+                    reply.waiting = enable_mtls::lagging_members(caller).await;
                 }
                 if reply.waiting.is_empty() && is_open() {
-                    check_applied(replica.propose(None, Change::Trust(TrustChange::Close)).await?)?;
+                    check_applied(caller.propose(None, Change::Trust(TrustChange::Close)).await?)?;
                 }
             }
             Step::Reopen => {
-                check_applied(replica.replica().propose(None, security::cancel_mtls(replica)?).await?)?
+                check_applied(caller.replica().propose(None, enable_mtls::cancel_mtls(caller)?).await?)?
             }
             Step::Unspecified => return Err(Status::invalid_argument("no step specified")),
         }
-        let fleet = replica.fleet();
+        let fleet = caller.fleet();
         reply.cluster_id = fleet.cluster.id.0.clone();
         reply.cluster_name = fleet.cluster.name.clone();
         reply.addresses = fleet.members.values().map(|member| member.cluster_address.clone()).collect();

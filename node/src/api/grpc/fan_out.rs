@@ -15,10 +15,9 @@ use tonic::{Code, Request, Status, Streaming, transport::Channel};
 
 use super::{fleet, forward};
 use crate::{
-    cluster::diagnostics,
+    api::{context::NodeContext, diagnostics},
     error::ApiError,
     host::clock,
-    node::NodeContext,
     raft::{peer::channel::PeerChannel, replica::Replica},
     security::teams::Visibility,
 };

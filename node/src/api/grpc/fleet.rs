@@ -19,15 +19,12 @@ use super::{
     watches::{self, EventWatch, ExportWatch},
 };
 use crate::{
-    api::convert,
-    balancer::validate,
+    api::{context::NodeContext, convert},
+    balancer::{self, validate},
+    cluster::admission,
     coordinator::pace,
     error::{ApiError, rejected},
-    node::NodeContext,
-    security::{
-        self,
-        teams::{Scope, Visibility},
-    },
+    security::teams::{Scope, Visibility},
 };
 
 pub(super) struct Service {
@@ -42,7 +39,8 @@ type RpcResult<T> = Result<Response<T>, Status>;
 /// Forwards a call to the leader like `on_leader`, but falls back to this node if no leader is reachable.
 macro_rules! on_leader_or_here {
     ($self:ident, $request:ident, $method:ident) => {{
-        let replica = $self.shared.replica()?;
+        let control = $self.shared.control_plane()?;
+        let replica = control.replica.clone();
         replica.wait_for_leader().await;
         match forward::leader(&replica, &$request) {
             Ok(Leader::Other(channel)) => {
@@ -50,12 +48,12 @@ macro_rules! on_leader_or_here {
                 match forward::until_leader_changes(&replica, client(channel).$method(request)).await {
                     // The leader has just become unreachable: serve the call from local state.
                     Err(status) if is_unreachable(&status) => {
-                        (CallerContext::new(replica, &$request), $request.into_inner())
+                        (CallerContext::new(control, &$request), $request.into_inner())
                     }
                     result => return result,
                 }
             }
-            Ok(Leader::Me) | Err(_) => (CallerContext::new(replica, &$request), $request.into_inner()),
+            Ok(Leader::Me) | Err(_) => (CallerContext::new(control, &$request), $request.into_inner()),
         }
     }};
 }
@@ -82,11 +80,11 @@ fn is_unreachable(status: &Status) -> bool {
 #[tonic::async_trait]
 impl fleet_server::Fleet for Service {
     async fn apply_apps(&self, request: Request<v1::ApplyAppsRequest>) -> RpcResult<v1::ApplyAppsReply> {
-        let (replica, request) = on_leader!(self, request, client, apply_apps);
-        let (replica, change) =
-            spawn_blocking(move || apply::admit(&replica, request.apps).map(|change| (replica, change)))
+        let (caller, request) = on_leader!(self, request, client, apply_apps);
+        let (caller, change) =
+            spawn_blocking(move || apply::admit(&caller, request.apps).map(|change| (caller, change)))
                 .await?;
-        match replica.propose(request_id(request.request), change).await? {
+        match caller.propose(request_id(request.request), change).await? {
             Ok(Reply::Apps { apps }) => {
                 let apps = apps.iter().map(convert::app_changed_to_pb).collect();
                 Ok(Response::new(v1::ApplyAppsReply { apps }))
@@ -99,22 +97,22 @@ impl fleet_server::Fleet for Service {
     }
 
     async fn plan_apps(&self, request: Request<v1::PlanAppsRequest>) -> RpcResult<v1::PlanAppsReply> {
-        let (replica, request) = on_leader!(self, request, client, plan_apps);
-        spawn_blocking(move || apply::plan(&replica, request)).await.map(Response::new)
+        let (caller, request) = on_leader!(self, request, client, plan_apps);
+        spawn_blocking(move || apply::plan(&caller, request)).await.map(Response::new)
     }
 
     async fn put_module(&self, request: Request<v1::PutModuleRequest>) -> RpcResult<v1::PutModuleReply> {
-        let (replica, request) = on_leader!(self, request, client, put_module);
-        modules::put(&replica, request).await.map(Response::new)
+        let (caller, request) = on_leader!(self, request, client, put_module);
+        modules::put(&caller, request).await.map(Response::new)
     }
 
     async fn delete_app(&self, request: Request<v1::DeleteAppRequest>) -> RpcResult<v1::AppChanged> {
-        let (replica, request) = on_leader!(self, request, client, delete_app);
+        let (caller, request) = on_leader!(self, request, client, delete_app);
         let app = app_name(&request.app)?;
-        replica.check_app(&app)?;
-        let current = find_app(&replica.fleet(), &app)?;
+        caller.check_app(&app)?;
+        let current = find_app(&caller.fleet(), &app)?;
         let change = Change::DeleteApp { app: app.clone(), if_version: request.if_version };
-        match replica.propose(request_id(request.request), change).await? {
+        match caller.propose(request_id(request.request), change).await? {
             Ok(_) => Ok(Response::new(v1::AppChanged {
                 app: app.to_string(),
                 outcome: v1::app_changed::Outcome::Deleted.into(),
@@ -126,10 +124,10 @@ impl fleet_server::Fleet for Service {
     }
 
     async fn rollback_app(&self, request: Request<v1::RollbackAppRequest>) -> RpcResult<v1::AppChanged> {
-        let (replica, request) = on_leader!(self, request, client, rollback_app);
+        let (caller, request) = on_leader!(self, request, client, rollback_app);
         let app = app_name(&request.app)?;
-        replica.check_app(&app)?;
-        let fleet = replica.fleet();
+        caller.check_app(&app)?;
+        let fleet = caller.fleet();
         let current = find_app(&fleet, &app)?;
         let earlier = match request.to {
             Some(version) => current
@@ -137,25 +135,25 @@ impl fleet_server::Fleet for Service {
                 .ok_or_else(|| rejected(&Rejection::NoSuchVersion { app: app.clone(), version }))?,
             None => current.last_completed().ok_or(ApiError::NoCompletedVersion(app.clone()))?,
         };
-        let (caller, spec) = (replica.clone(), earlier.spec.clone());
+        let (context, spec) = (caller.clone(), earlier.spec.clone());
         let action = format!("roll {app} back to version {}", earlier.version);
         let authorized = spawn_blocking(move || {
-            caller.authorize(&action, |scope, fleet| scope.check_specs(fleet, &[&spec]))
+            context.authorize(&action, |scope, fleet| scope.check_specs(fleet, &[&spec]))
         })
         .await?;
-        let placed = Placer::new(&replica, &fleet).place(&earlier.spec)?;
+        let placed = Placer::new(&caller.control, &fleet).place(&earlier.spec)?;
         // Resolve the target version here, because a member of an older release would choose a different one.
         let change =
             Change::Rollback { app, to: Some(earlier.version), if_version: request.if_version, placed };
-        match replica.propose(request_id(request.request), authorized.bind(change)).await? {
+        match caller.propose(request_id(request.request), authorized.bind(change)).await? {
             Ok(Reply::Apps { apps }) => match apps.first() {
                 Some(changed) => {
                     // The earlier spec may be rolling out already, as an ordinary version that waits for a promotion.
                     if earlier.version < current.version
-                        && let Some(promotion) = pace::expedite(&replica.fleet(), changed)
+                        && let Some(promotion) = pace::expedite(&caller.fleet(), changed)
                     {
                         // A rejection means that the rollout has ended in the meantime.
-                        drop(replica.propose(None, promotion).await?);
+                        drop(caller.propose(None, promotion).await?);
                     }
                     Ok(Response::new(convert::app_changed_to_pb(changed)))
                 }
@@ -169,34 +167,39 @@ impl fleet_server::Fleet for Service {
     }
 
     async fn steer_rollout(&self, request: Request<v1::SteerRolloutRequest>) -> RpcResult<v1::Rollout> {
-        let (replica, request) = on_leader!(self, request, client, steer_rollout);
+        let (caller, request) = on_leader!(self, request, client, steer_rollout);
         let app = app_name(&request.app)?;
-        replica.check_app(&app)?;
+        caller.check_app(&app)?;
         let action = convert::rollout_action(request.word).map_err(ApiError::from)?;
         let change = Change::Steer { app: app.clone(), if_version: request.if_version, steer: action };
-        if let Err(rejection) = replica.propose(request_id(request.request), change).await? {
+        if let Err(rejection) = caller.propose(request_id(request.request), change).await? {
             return Err(rejected(&rejection));
         }
-        let fleet = replica.fleet();
+        let fleet = caller.fleet();
         let wanted = find_app(&fleet, &app)?.wanted;
-        let rollout =
-            convert::rollout_to_pb(&fleet, &app, wanted, &replica.reports, &replica.waiting.borrow());
+        let rollout = convert::rollout_to_pb(
+            &fleet,
+            &app,
+            wanted,
+            &caller.control.reports,
+            &caller.control.coordinator.waiting.borrow(),
+        );
         rollout.map(Response::new).ok_or_else(|| rejected(&Rejection::NoSuchApp { app }))
     }
 
     /// Forwards to the leader, which has the node reports. Falls back to local state if the leader does not respond in
     /// time.
     async fn list_apps(&self, request: Request<v1::ListAppsRequest>) -> RpcResult<v1::ListAppsReply> {
-        let replica = CallerContext::new(self.shared.replica()?, &request);
-        if let Ok(Leader::Other(channel)) = forward::leader(&replica, &request) {
+        let caller = CallerContext::new(self.shared.control_plane()?, &request);
+        if let Ok(Leader::Other(channel)) = forward::leader(&caller, &request) {
             let mut leader = client(channel);
             let call = leader.list_apps(forward::mark(request));
             if let Ok(Ok(reply)) = tokio::time::timeout(LEADER_TIMEOUT, call).await {
                 return Ok(reply);
             }
         }
-        let (fleet, observed) = (replica.fleet(), replica.reports.observed_if_leader());
-        let (visibility, scope) = (replica.visibility(), Scope::of(&fleet, replica.principal.as_ref())?);
+        let (fleet, observed) = (caller.fleet(), caller.control.reports.observed_if_leader());
+        let (visibility, scope) = (caller.visibility(), Scope::of(&fleet, caller.principal.as_ref())?);
         let apps =
             fleet.apps.keys().filter(|app| visibility.shows_app(&fleet, app.as_str())).filter_map(|app| {
                 let is_out_of_scope = scope.check_app(&fleet, app, None).is_err();
@@ -206,12 +209,16 @@ impl fleet_server::Fleet for Service {
     }
 
     async fn describe_app(&self, request: Request<v1::DescribeAppRequest>) -> RpcResult<v1::AppDescription> {
-        let (replica, request) = on_leader_or_here!(self, request, describe_app);
+        let (caller, request) = on_leader_or_here!(self, request, describe_app);
         let app = app_name(&request.app)?;
-        let fleet = replica.fleet();
-        find_visible_app(&fleet, &replica.visibility(), &app)?;
-        let description =
-            convert::description_to_pb(&fleet, &app, &replica.reports, &replica.waiting.borrow());
+        let fleet = caller.fleet();
+        find_visible_app(&fleet, &caller.visibility(), &app)?;
+        let description = convert::description_to_pb(
+            &fleet,
+            &app,
+            &caller.control.reports,
+            &caller.control.coordinator.waiting.borrow(),
+        );
         description.map(Response::new).ok_or_else(|| rejected(&Rejection::NoSuchApp { app }))
     }
 
@@ -238,17 +245,17 @@ impl fleet_server::Fleet for Service {
         &self,
         request: Request<v1::ListRolloutsRequest>,
     ) -> RpcResult<v1::ListRolloutsReply> {
-        let (replica, request) = on_leader_or_here!(self, request, list_rollouts);
-        let (fleet, visibility) = (replica.fleet(), replica.visibility());
+        let (caller, request) = on_leader_or_here!(self, request, list_rollouts);
+        let (fleet, visibility) = (caller.fleet(), caller.visibility());
         if !request.app.is_empty() {
             find_visible_app(&fleet, &visibility, &app_name(&request.app)?)?;
         }
-        let waiting = replica.waiting.borrow().clone();
+        let waiting = caller.control.coordinator.waiting.borrow().clone();
         let rollouts = newest_rollouts(&fleet, &request.app)
             .iter()
             .filter(|(app, _)| visibility.shows_app(&fleet, app.as_str()))
             .filter_map(|(app, generation)| {
-                convert::rollout_to_pb(&fleet, app, *generation, &replica.reports, &waiting)
+                convert::rollout_to_pb(&fleet, app, *generation, &caller.control.reports, &waiting)
             })
             .collect();
         Ok(Response::new(v1::ListRolloutsReply { rollouts }))
@@ -275,7 +282,7 @@ impl fleet_server::Fleet for Service {
         let app = app_name(&app)?;
         let wanted = find_visible_app(&replica.fleet(), &visibility, &app)?.wanted;
         let generation = if generation == 0 { wanted } else { GenerationId(generation) };
-        Ok(Response::new(Box::pin(watches::rollout(replica, app, generation))))
+        Ok(Response::new(Box::pin(watches::rollout(self.shared.control_plane()?, app, generation))))
     }
 
     type WatchEventsStream = Pin<Box<dyn Stream<Item = Result<v1::EventsReply, Status>> + Send>>;
@@ -336,17 +343,17 @@ impl fleet_server::Fleet for Service {
         &self,
         request: Request<v1::PutBalancerRequest>,
     ) -> RpcResult<v1::PutBalancerReply> {
-        let (replica, request) = on_leader!(self, request, client, put_balancer);
+        let (caller, request) = on_leader!(self, request, client, put_balancer);
         let balancer = request.balancer.ok_or_else(|| Status::invalid_argument("missing balancer"))?;
-        let (name, balancer) =
-            convert::balancer(&replica.fleet(), balancer).map_err(|err| ApiError::InvalidBalancer(err.0))?;
-        let fleet = replica.fleet();
+        let (name, balancer) = balancer::convert::balancer(&caller.fleet(), balancer)
+            .map_err(|err| ApiError::InvalidBalancer(err.0))?;
+        let fleet = caller.fleet();
         if fleet.balancers.get(&name).is_none_or(|current| **current != balancer) {
             validate::check(&fleet, &balancer).map_err(ApiError::InvalidBalancer)?;
             balancer.apps.iter().try_for_each(|app| find_app(&fleet, app).map(drop))?;
         }
         let change = Change::PutBalancer { name, balancer, replace: request.replace };
-        match replica.propose(request_id(request.request), change).await? {
+        match caller.propose(request_id(request.request), change).await? {
             Ok(_) => Ok(Response::new(v1::PutBalancerReply {})),
             Err(rejection) => Err(rejected(&rejection)),
         }
@@ -356,16 +363,16 @@ impl fleet_server::Fleet for Service {
         &self,
         request: Request<v1::RemoveBalancerRequest>,
     ) -> RpcResult<v1::RemoveBalancerReply> {
-        let (replica, request) = on_leader!(self, request, client, remove_balancer);
+        let (caller, request) = on_leader!(self, request, client, remove_balancer);
         let change = Change::RemoveBalancer { name: request.name };
-        match replica.propose(request_id(request.request), change).await? {
+        match caller.propose(request_id(request.request), change).await? {
             Ok(_) => Ok(Response::new(v1::RemoveBalancerReply {})),
             Err(rejection) => Err(rejected(&rejection)),
         }
     }
 
     async fn tell_event(&self, request: Request<v1::TellEventRequest>) -> RpcResult<v1::TellEventReply> {
-        let (replica, request) = on_leader!(self, request, client, tell_event);
+        let (caller, request) = on_leader!(self, request, client, tell_event);
         let v1::TellEventRequest { request, source, message } = request;
         let is_name = |text: &str| !text.is_empty() && text.len() <= 63 && !text.contains(char::is_control);
         if !is_name(&source) || message.is_empty() {
@@ -376,8 +383,8 @@ impl fleet_server::Fleet for Service {
         // An event is one line.
         let message =
             message.split(char::is_control).filter(|part| !part.is_empty()).collect::<Vec<_>>().join(" ");
-        let source = replica.visibility().event_source(source);
-        match replica.propose(request_id(request), Change::Tell { source, message }).await? {
+        let source = caller.visibility().event_source(source);
+        match caller.propose(request_id(request), Change::Tell { source, message }).await? {
             Ok(_) => Ok(Response::new(v1::TellEventReply {})),
             Err(rejection) => Err(rejected(&rejection)),
         }
@@ -387,11 +394,11 @@ impl fleet_server::Fleet for Service {
         &self,
         request: Request<v1::ListBalancersRequest>,
     ) -> RpcResult<v1::ListBalancersReply> {
-        let (replica, _) = on_leader_or_here!(self, request, list_balancers);
-        let fleet = replica.fleet();
+        let (caller, _) = on_leader_or_here!(self, request, list_balancers);
+        let fleet = caller.fleet();
         let balancers = fleet.balancers.iter().map(|(name, balancer)| {
-            let status = replica.balancer_statuses.get(name).unwrap_or_default();
-            convert::balancer_status_to_pb(&fleet, name, balancer, &status)
+            let status = caller.control.balancers.statuses.get(name).unwrap_or_default();
+            balancer::convert::balancer_status_to_pb(&fleet, name, balancer, &status)
         });
         Ok(Response::new(v1::ListBalancersReply { balancers: balancers.collect() }))
     }
@@ -410,21 +417,21 @@ impl fleet_server::Fleet for Service {
                     .into_inner();
             return Ok(Response::new(Box::pin(stream)));
         }
-        let exports = ExportWatch::new(replica, request.into_inner())?;
+        let exports = ExportWatch::new(&*self.shared.control_plane()?, request.into_inner())?;
         Ok(Response::new(Box::pin(futures_util::stream::unfold(Some(exports), ExportWatch::next))))
     }
 
     async fn scale_app(&self, request: Request<v1::ScaleAppRequest>) -> RpcResult<v1::AppChanged> {
-        let (replica, request) = on_leader!(self, request, client, scale_app);
+        let (caller, request) = on_leader!(self, request, client, scale_app);
         let app = app_name(&request.app)?;
-        replica.check_app(&app)?;
-        find_app(&replica.fleet(), &app)?;
+        caller.check_app(&app)?;
+        find_app(&caller.fleet(), &app)?;
         let replicas = request.replicas.map(|count| match count {
             0 => Replicas::All,
             count => Replicas::Count(count),
         });
         let change = Change::ScaleApp { app, replicas, if_version: request.if_version };
-        match replica.propose(request_id(request.request), change).await? {
+        match caller.propose(request_id(request.request), change).await? {
             Ok(Reply::Apps { apps }) => match apps.first() {
                 Some(changed) => Ok(Response::new(convert::app_changed_to_pb(changed))),
                 None => Err(Status::internal("unexpected state machine reply when scaling an app")),
@@ -437,18 +444,18 @@ impl fleet_server::Fleet for Service {
     }
 
     async fn set_target(&self, request: Request<v1::SetTargetRequest>) -> RpcResult<v1::AppChanged> {
-        let (replica, request) = on_leader!(self, request, client, set_target);
+        let (caller, request) = on_leader!(self, request, client, set_target);
         let app = app_name(&request.app)?;
-        replica.check_app(&app)?;
-        let fleet = replica.fleet();
+        caller.check_app(&app)?;
+        let fleet = caller.fleet();
         let current = find_app(&fleet, &app)?;
         let change = targets::prepare_change(
             &fleet,
             &current,
             &request,
-            replica.reports.observed_if_leader().as_ref(),
+            caller.control.reports.observed_if_leader().as_ref(),
         )?;
-        match replica.propose(request_id(request.request), change).await? {
+        match caller.propose(request_id(request.request), change).await? {
             Ok(Reply::Apps { apps }) => match apps.first() {
                 Some(changed) => Ok(Response::new(convert::app_changed_to_pb(changed))),
                 None => Err(Status::internal("unexpected state machine reply when updating a target")),
@@ -464,16 +471,16 @@ impl fleet_server::Fleet for Service {
         &self,
         request: Request<v1::ListTargetsRequest>,
     ) -> RpcResult<v1::ListTargetsReply> {
-        let (replica, request) = on_leader_or_here!(self, request, list_targets);
-        let (fleet, visibility) = (replica.fleet(), replica.visibility());
+        let (caller, request) = on_leader_or_here!(self, request, list_targets);
+        let (fleet, visibility) = (caller.fleet(), caller.visibility());
         if !request.app.is_empty() {
             find_visible_app(&fleet, &visibility, &app_name(&request.app)?)?;
         }
-        let observed = replica.reports.observed_if_leader();
+        let observed = caller.control.reports.observed_if_leader();
         let mut targets = convert::targets_to_pb(&fleet, &request.app, observed.as_ref());
         targets.retain(|target| visibility.shows_app(&fleet, &target.app));
         targets.retain(|target| !request.troubled || convert::is_degraded(target));
-        let now_ms = fleet.wall_time(replica.now()).0;
+        let now_ms = fleet.wall_time(caller.now()).0;
         Ok(Response::new(v1::ListTargetsReply { targets, now_ms, unreported: observed.is_none() }))
     }
 
@@ -486,29 +493,30 @@ impl fleet_server::Fleet for Service {
         {
             return Err(error.into());
         }
-        let (replica, request) = on_leader!(self, request, client, set_node);
+        let (caller, request) = on_leader!(self, request, client, set_node);
         let describe_node = |node: NodeId| {
-            let describe_node =
-                convert::nodes_to_pb(&replica).into_iter().find(|describe_node| describe_node.id == node.0);
+            let describe_node = convert::nodes_to_pb(&caller.control)
+                .into_iter()
+                .find(|describe_node| describe_node.id == node.0);
             Ok(Response::new(describe_node.unwrap_or_default()))
         };
         if request.action() == v1::set_node_request::Action::Lead {
-            return describe_node(nodes::transfer_leadership(&replica, &request.node).await?);
+            return describe_node(nodes::transfer_leadership(&caller, &request.node).await?);
         }
-        let (node, change) = nodes::change(&replica.fleet(), &request)?;
+        let (node, change) = nodes::change(&caller.fleet(), &request)?;
         if matches!(change, Change::DrainNode { leaves: true, .. }) {
-            security::allow_rejoin(&replica, replica.principal.as_ref(), node).await?;
+            admission::allow_rejoin(&caller, caller.principal.as_ref(), node).await?;
         }
-        match replica.propose(request_id(request.request), change).await? {
+        match caller.propose(request_id(request.request), change).await? {
             Ok(_) => describe_node(node),
             Err(rejection) => Err(rejected(&rejection)),
         }
     }
 
     async fn list_nodes(&self, request: Request<v1::ListNodesRequest>) -> RpcResult<v1::ListNodesReply> {
-        let (replica, _) = on_leader_or_here!(self, request, list_nodes);
-        let mut nodes = convert::nodes_to_pb(&replica);
-        replica.visibility().filter_nodes(&replica.fleet(), &mut nodes);
+        let (caller, _) = on_leader_or_here!(self, request, list_nodes);
+        let mut nodes = convert::nodes_to_pb(&caller.control);
+        caller.visibility().filter_nodes(&caller.fleet(), &mut nodes);
         Ok(Response::new(v1::ListNodesReply { nodes }))
     }
 
@@ -541,9 +549,9 @@ impl fleet_server::Fleet for Service {
         &self,
         request: Request<v1::ClusterStatusRequest>,
     ) -> RpcResult<v1::ClusterStatusReply> {
-        let (replica, _) = on_leader_or_here!(self, request, cluster_status);
-        let mut status = convert::status_to_pb(&replica);
-        replica.visibility().filter_status(&replica.fleet(), &mut status);
+        let (caller, _) = on_leader_or_here!(self, request, cluster_status);
+        let mut status = convert::status_to_pb(&caller.control);
+        caller.visibility().filter_status(&caller.fleet(), &mut status);
         Ok(Response::new(status))
     }
 }

@@ -6,9 +6,9 @@ use std::time::Duration;
 use tonic::{Request, Status, transport::Channel};
 
 use crate::{
+    api::auth,
     error::ApiError,
     raft::{peer::channel::PeerChannel, replica::Replica},
-    security,
 };
 
 /// Metadata key that marks a forwarded request. It prevents a forwarding loop between two nodes that disagree about the
@@ -85,7 +85,7 @@ pub(super) fn is_forwarded<T>(request: &Request<T>) -> bool {
 }
 
 pub(super) fn mark<T>(mut request: Request<T>) -> Request<T> {
-    security::propagate_caller(&mut request);
+    auth::propagate_caller(&mut request);
     request.metadata_mut().insert(FORWARDED, tonic::metadata::MetadataValue::from_static("1"));
     request
 }
@@ -95,7 +95,8 @@ pub(super) fn mark<T>(mut request: Request<T>) -> Request<T> {
 macro_rules! on_leader {
     ($self:ident, $request:ident, $client:path, $method:ident) => {{
         use $crate::api::grpc::{authorized::CallerContext, forward};
-        let replica = $self.shared.replica()?;
+        let control = $self.shared.control_plane()?;
+        let replica = control.replica.clone();
         replica.wait_for_leader().await;
         match forward::leader(&replica, &$request)? {
             forward::Leader::Other(channel) => {
@@ -105,7 +106,7 @@ macro_rules! on_leader {
                 )
                 .await;
             }
-            forward::Leader::Me => (CallerContext::new(replica, &$request), $request.into_inner()),
+            forward::Leader::Me => (CallerContext::new(control, &$request), $request.into_inner()),
         }
     }};
 }

@@ -10,9 +10,9 @@ use tonic_health::pb::{
     HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus, health_server::Health,
 };
 
-use crate::{
-    api::admin::{ReadyQuery, readiness},
-    node::NodeContext,
+use crate::api::{
+    admin::{ReadyQuery, readiness},
+    context::NodeContext,
 };
 
 /// How often a `Watch` stream checks for a status change.

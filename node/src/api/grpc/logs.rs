@@ -22,8 +22,7 @@ use tonic::{Code, Request, Status};
 
 use super::{fleet, forward, watches::EventWatch};
 use crate::{
-    api::convert,
-    node::NodeContext,
+    api::{context::NodeContext, convert},
     raft::{peer::channel::PeerChannel, replica::Replica},
     security::teams::Visibility,
     telemetry::metrics::TapSessionGuard,

@@ -16,12 +16,18 @@ use tracing::{debug, info};
 
 use super::spawn_blocking;
 use crate::{
-    api::convert,
-    balancer::sync::{self, SyncError},
+    api::{auth, context::NodeContext},
+    balancer::{
+        self,
+        sync::{self, SyncError},
+    },
+    cluster::{self, enable_mtls},
     error::ApiError,
-    node::NodeContext,
-    raft::{peer::channel::PeerChannel, replica::Replica},
-    security,
+    raft::{
+        self,
+        peer::{self, channel::PeerChannel},
+        replica::Replica,
+    },
 };
 
 pub(super) struct Service {
@@ -42,7 +48,7 @@ impl Service {
             return Err(ApiError::WrongNode(reason).into());
         }
         let to = NodeId(envelope.to);
-        if to != me.node && to != convert::ANY_NODE {
+        if to != me.node && to != peer::ANY_NODE {
             return Err(ApiError::WrongNode(format!("it is for node {to}, this is node {}", me.node)).into());
         }
         Ok((replica, NodeId(envelope.from)))
@@ -62,7 +68,7 @@ impl Peer for Service {
         let request = request.into_inner();
         let (replica, _) = self.check_envelope(request.envelope.as_ref())?;
         let is_large = PeerChannel::for_bytes(request.encoded_len()) == PeerChannel::Bulk;
-        let read = || Ok(convert::append_request(request).map_err(ApiError::from)?);
+        let read = || Ok(raft::convert::append_request(request).map_err(ApiError::from)?);
         let request = if is_large { spawn_blocking(read).await? } else { read()? };
         replica.check_append(&request)?;
         replica.record_leader_contact(&request.vote);
@@ -81,7 +87,7 @@ impl Peer for Service {
             return Err(ApiError::DiskFailure(replica.disk().problem).into());
         }
         let response = replica.raft.append_entries(request).await.map_err(raft_error)?;
-        Ok(Response::new(convert::append_reply_to_pb(&response)))
+        Ok(Response::new(raft::convert::append_reply_to_pb(&response)))
     }
 
     async fn vote(&self, request: Request<v1::VoteRequest>) -> Result<Response<v1::VoteReply>, Status> {
@@ -94,9 +100,9 @@ impl Peer for Service {
             return Err(ApiError::WrongNode(format!("node {from} has left the cluster")).into());
         }
         let handed_over = request.handed_over;
-        let request = convert::vote_request(request).map_err(ApiError::from)?;
+        let request = raft::convert::vote_request(request).map_err(ApiError::from)?;
         let response = replica.vote(from, request, handed_over).await.map_err(raft_error)?;
-        Ok(Response::new(convert::vote_reply_to_pb(&response)))
+        Ok(Response::new(raft::convert::vote_reply_to_pb(&response)))
     }
 
     async fn canvass(
@@ -105,7 +111,7 @@ impl Peer for Service {
     ) -> Result<Response<v1::CanvassReply>, Status> {
         let request = request.into_inner();
         let (replica, from) = self.check_envelope(request.envelope.as_ref())?;
-        let last = request.last_log_id.map(convert::log_id);
+        let last = request.last_log_id.map(raft::convert::log_id);
         Ok(Response::new(replica.handle_pre_vote(from, last)))
     }
 
@@ -138,7 +144,7 @@ impl Peer for Service {
             return Err(Status::invalid_argument("snapshot stream must start with a header"));
         };
         let (replica, from) = self.check_envelope(head.envelope.as_ref())?;
-        let vote = convert::vote(head.vote).map_err(ApiError::from)?;
+        let vote = raft::convert::vote(head.vote).map_err(ApiError::from)?;
         let meta =
             decode_snapshot_meta(&head.meta).map_err(|err| Status::invalid_argument(err.to_string()))?;
         replica.check_snapshot(&vote, meta.last_log_id)?;
@@ -174,20 +180,21 @@ impl Peer for Service {
             .install_full_snapshot(vote, Snapshot { meta, snapshot: file })
             .await
             .map_err(raft_error)?;
-        Ok(Response::new(v1::InstallSnapshotReply { vote: Some(convert::vote_to_pb(&response.vote)) }))
+        Ok(Response::new(v1::InstallSnapshotReply { vote: Some(raft::convert::vote_to_pb(&response.vote)) }))
     }
 
     async fn report(&self, request: Request<v1::NodeReport>) -> Result<Response<v1::ReportReply>, Status> {
         let report = request.into_inner();
         let (replica, from) = self.check_envelope(report.envelope.as_ref())?;
-        let report = convert::report(report).map_err(ApiError::from)?;
+        let control = self.shared.control_plane()?;
+        let report = cluster::convert::report(report).map_err(ApiError::from)?;
         let now = Instant::now();
-        if replica.leader_term().is_some() && replica.duplicates.is_duplicate(from, report.incarnation, now) {
+        if replica.leader_term().is_some() && control.duplicates.is_duplicate(from, report.incarnation, now) {
             return Ok(Response::new(v1::ReportReply { is_double: true, ..v1::ReportReply::default() }));
         }
         let stopping = report.stopping;
-        let accepted = replica.reports.insert(from, report, now);
-        let let_go = stopping && accepted && replica.is_drained_by_balancers(from);
+        let accepted = control.reports.insert(from, report, now);
+        let let_go = stopping && accepted && control.balancers.have_drained(from);
         let leader = replica.leader().filter(|&leader| leader != replica.me()).map_or(0, |leader| leader.0);
         let reached = if leader == 0 { replica.share_progress() } else { Vec::new() };
         Ok(Response::new(v1::ReportReply {
@@ -219,6 +226,7 @@ impl Peer for Service {
     ) -> Result<Response<v1::BalanceReply>, Status> {
         let request = request.into_inner();
         let (replica, from) = self.check_envelope(request.envelope.as_ref())?;
+        let control = self.shared.control_plane()?;
         let fleet = replica.fleet();
         let to_status = |error| match error {
             SyncError::Fenced(reason) => Status::aborted(reason),
@@ -226,11 +234,12 @@ impl Peer for Service {
         };
         sync::check_term(&fleet, request.term).map_err(to_status)?;
         let balancer = request.balancer.ok_or_else(|| Status::invalid_argument("missing balancer"))?;
-        let (name, balancer) = convert::balancer(&fleet, balancer).map_err(ApiError::from)?;
-        let services = convert::services(request.services).map_err(ApiError::from)?;
+        let (name, balancer) = balancer::convert::balancer(&fleet, balancer).map_err(ApiError::from)?;
+        let services = balancer::convert::services(request.services).map_err(ApiError::from)?;
         debug!(%from, term = request.term, balancer = name, "syncing a balancer on behalf of the leader");
-        let outcome = replica.local_syncer.reconcile(request.term, &name, &balancer.kind, &services).await;
-        Ok(Response::new(convert::outcome_to_pb(&outcome.map_err(to_status)?)))
+        let outcome =
+            control.balancers.local_syncer.reconcile(request.term, &name, &balancer.kind, &services).await;
+        Ok(Response::new(balancer::convert::outcome_to_pb(&outcome.map_err(to_status)?)))
     }
 
     async fn announce(
@@ -239,7 +248,8 @@ impl Peer for Service {
     ) -> Result<Response<v1::AnnounceReply>, Status> {
         let request = request.into_inner();
         let (replica, from) = self.check_envelope(request.envelope.as_ref())?;
-        let member = convert::member(request.member).map_err(ApiError::from)?;
+        let control = self.shared.control_plane()?;
+        let member = cluster::convert::member(request.member).map_err(ApiError::from)?;
         let fleet = replica.fleet();
         if !fleet.members.contains_key(&from) {
             return Err(ApiError::WrongNode(format!("node {from} is not a member")).into());
@@ -251,7 +261,7 @@ impl Peer for Service {
             .get(&from)
             .is_some_and(|existing| existing.cluster_address != member.cluster_address);
         let is_duplicate = request.incarnation != 0
-            && replica.duplicates.is_taken(from, request.incarnation, Instant::now());
+            && control.duplicates.is_taken(from, request.incarnation, Instant::now());
         if is_leader && has_moved && is_duplicate {
             return Err(ApiError::DuplicateNode(from).into());
         }
@@ -274,7 +284,7 @@ impl Peer for Service {
         request: Request<v1::IdentifyRequest>,
     ) -> Result<Response<v1::NodePublicKey>, Status> {
         self.check_envelope(request.into_inner().envelope.as_ref())?;
-        Ok(Response::new(security::handle_identify(&self.shared.config)?))
+        Ok(Response::new(enable_mtls::handle_identify(&self.shared.config)?))
     }
 
     async fn refused(
@@ -283,7 +293,7 @@ impl Peer for Service {
     ) -> Result<Response<v1::RefusedReply>, Status> {
         let v1::RefusedRequest { envelope, who, what, why: reason } = request.into_inner();
         let (replica, _) = self.check_envelope(envelope.as_ref())?;
-        security::append_denial(&replica, who, what, reason).await?;
+        auth::append_denial(&replica, who, what, reason).await?;
         Ok(Response::new(v1::RefusedReply {}))
     }
 }

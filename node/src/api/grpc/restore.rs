@@ -15,11 +15,14 @@ use tracing::info;
 use self::plan::{Clocks, Plan, RestoreIssue};
 use super::{apply::Placer, authorized::CallerContext, modules};
 use crate::{
-    api::convert,
+    api::{context::ControlPlane, convert},
     error::{ApiError, status},
     host::clock,
     raft::replica::Replica,
-    security::recovery::{self, Keyring},
+    security::{
+        Credentials,
+        recovery::{self, Keyring},
+    },
 };
 
 mod plan;
@@ -72,9 +75,10 @@ pub(super) async fn backup(replica: Arc<Replica>, is_leader: bool) -> Result<Vec
     run_blocking(move || {
         let (mut head, body) = (head(&fleet, node, is_leader), codec::encode_fleet(&fleet));
         if let Some(recipient) = fleet.trust.as_ref().and_then(|trust| trust.recovery_recipient.clone()) {
-            head.encrypted_key = recovery::encrypt_data_key(&fleet, &recipient, &body).map_err(|error| {
-                Status::internal(format!("failed to encrypt the data key to the recovery key: {error:#}"))
-            })?;
+            head.encrypted_key = recovery::encrypt_data_key(&replica.credentials, &fleet, &recipient, &body)
+                .map_err(|error| {
+                    Status::internal(format!("failed to encrypt the data key to the recovery key: {error:#}"))
+                })?;
             head.recovery_recipient = recipient;
         }
         Ok(backup::write(&head, &body))
@@ -111,14 +115,14 @@ fn head(fleet: &Fleet, node: String, is_leader: bool) -> v1::BackupHead {
 
 /// Restores a backup, on the leader. Changes made before an error stay, and the same request continues from there.
 pub(super) async fn restore(caller: &CallerContext, upload: Upload) -> Result<v1::RestoreReply, Status> {
-    let (fleet, dry_run) = (caller.fleet(), upload.dry_run);
-    let (head, saved, keyring) = run_blocking(move || open(&fleet, &upload)).await?;
+    let (credentials, fleet, dry_run) = (caller.credentials.clone(), caller.fleet(), upload.dry_run);
+    let (head, saved, keyring) = run_blocking(move || open(&credentials, &fleet, &upload)).await?;
     let used_recovery_key = keyring.has_backup_key();
     if !dry_run {
         modules::restore(caller, &saved).await;
     }
-    let replica = Arc::clone(caller);
-    let mut plan = run_blocking(move || Ok(build_plan(&replica, &saved, &keyring, dry_run))).await?;
+    let control = caller.control.clone();
+    let mut plan = run_blocking(move || Ok(build_plan(&control, &saved, &keyring, dry_run))).await?;
     let has_changes = !plan.changes.is_empty();
     if !dry_run {
         let changes = plan.changes.len();
@@ -157,7 +161,11 @@ pub(super) async fn restore(caller: &CallerContext, upload: Upload) -> Result<v1
 }
 
 /// Decodes the backup and checks its key.
-fn open(fleet: &Fleet, upload: &Upload) -> Result<(v1::BackupHead, Fleet, Keyring), Status> {
+fn open(
+    credentials: &Credentials,
+    fleet: &Fleet,
+    upload: &Upload,
+) -> Result<(v1::BackupHead, Fleet, Keyring), Status> {
     let Backup { head, body, .. } =
         backup::read(&upload.file).map_err(|error| ApiError::InvalidBackup(error.to_string()))?;
     let saved =
@@ -175,11 +183,12 @@ fn open(fleet: &Fleet, upload: &Upload) -> Result<(v1::BackupHead, Fleet, Keyrin
             "`flotilla node list` shows the versions",
         ));
     }
-    let keyring = Keyring::new(fleet, &saved, key.as_ref())?;
+    let keyring = Keyring::new(credentials, fleet, &saved, key.as_ref())?;
     Ok((head, saved, keyring))
 }
 
-fn build_plan(replica: &Replica, saved: &Fleet, keyring: &Keyring, dry_run: bool) -> Plan {
+fn build_plan(control: &ControlPlane, saved: &Fleet, keyring: &Keyring, dry_run: bool) -> Plan {
+    let replica = &control.replica;
     let mut fleet = Fleet::clone(&replica.fleet());
     if dry_run {
         for (digest, module) in
@@ -189,7 +198,7 @@ fn build_plan(replica: &Replica, saved: &Fleet, keyring: &Keyring, dry_run: bool
             drop(fleet.expect_module(*digest, module.size));
         }
     }
-    let mut placer = Placer::new(replica, &fleet);
+    let mut placer = Placer::new(control, &fleet);
     let place = |spec: &_, preferred| {
         placer.place_preferring(spec, preferred).map_err(|status| status.message().to_owned())
     };

@@ -4,7 +4,7 @@ use flotilla_api::v1::{SetTargetRequest, set_target_request::Action};
 use flotilla_raft_store::{App, Change, Fleet, TargetOverride, pools_emptied};
 use tonic::Status;
 
-use crate::{api::convert, coordinator::observed::ObservedState, error::ApiError};
+use crate::{api::convert, cluster::observed::ObservedState, error::ApiError};
 
 /// Builds the change for a request. The target may be in the desired spec or in the serving one. The last-target check
 /// applies to the version that receives the traffic. Performs no I/O.

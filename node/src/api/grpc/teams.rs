@@ -11,9 +11,8 @@ use super::{
     authorized::CallerContext, cluster::request_id, fleet::app_name, forward::on_leader, spawn_blocking,
 };
 use crate::{
-    api::convert,
+    api::{context::NodeContext, convert},
     error::{rejected, status},
-    node::NodeContext,
     security::teams::{self, Denial},
 };
 
@@ -27,14 +26,14 @@ impl Teams for Service {
         &self,
         request: Request<v1::UpdateTeamRequest>,
     ) -> Result<Response<v1::Team>, Status> {
-        let (replica, request) = on_leader!(self, request, TeamsClient::new, update_team);
+        let (caller, request) = on_leader!(self, request, TeamsClient::new, update_team);
         let v1::UpdateTeamRequest { request, name, create, grant, revoke, quotas, force } = request;
         match create {
             true => drop(
                 AppName::parse(&name)
                     .map_err(|error| invalid(&format!("invalid team name {name:?}: {}", error.why)))?,
             ),
-            false => drop(describe(&replica.fleet(), &name)?),
+            false => drop(describe(&caller.fleet(), &name)?),
         }
         let change = TeamChange::Update {
             name: name.clone(),
@@ -43,17 +42,17 @@ impl Teams for Service {
             quotas: convert::quotas(quotas.unwrap_or_default()),
         };
         let hint = (!force).then_some("--force makes the change anyway");
-        let warnings = check_consequences(&replica, &name, &change, hint).await?;
-        propose(&replica, request, change).await?;
-        Ok(Response::new(v1::Team { warnings, ..describe(&replica.fleet(), &name)? }))
+        let warnings = check_consequences(&caller, &name, &change, hint).await?;
+        propose(&caller, request, change).await?;
+        Ok(Response::new(v1::Team { warnings, ..describe(&caller.fleet(), &name)? }))
     }
 
     async fn list_teams(
         &self,
         request: Request<v1::ListTeamsRequest>,
     ) -> Result<Response<v1::ListTeamsReply>, Status> {
-        let (replica, request) = on_leader!(self, request, TeamsClient::new, list_teams);
-        let (fleet, visibility) = (replica.fleet(), replica.visibility());
+        let (caller, request) = on_leader!(self, request, TeamsClient::new, list_teams);
+        let (fleet, visibility) = (caller.fleet(), caller.visibility());
         let teams = spawn_blocking(move || {
             let names = fleet.teams.iter().map(|(name, _)| name);
             let names = names.filter(|name| visibility.team().is_none_or(|own| own == *name));
@@ -71,8 +70,8 @@ impl Teams for Service {
         &self,
         request: Request<v1::RemoveTeamRequest>,
     ) -> Result<Response<v1::RemoveTeamReply>, Status> {
-        let (replica, request) = on_leader!(self, request, TeamsClient::new, remove_team);
-        propose(&replica, request.request, TeamChange::Remove { name: request.name }).await?;
+        let (caller, request) = on_leader!(self, request, TeamsClient::new, remove_team);
+        propose(&caller, request.request, TeamChange::Remove { name: request.name }).await?;
         Ok(Response::new(v1::RemoveTeamReply {}))
     }
 
@@ -80,9 +79,9 @@ impl Teams for Service {
         &self,
         request: Request<v1::AssignToTeamRequest>,
     ) -> Result<Response<v1::Team>, Status> {
-        let (replica, request) = on_leader!(self, request, TeamsClient::new, assign_to_team);
+        let (caller, request) = on_leader!(self, request, TeamsClient::new, assign_to_team);
         let v1::AssignToTeamRequest { request, name, apps, secrets, certificates, release } = request;
-        describe(&replica.fleet(), &name)?;
+        describe(&caller.fleet(), &name)?;
         let mut objects =
             apps.iter().map(|app| app_name(app).map(Object::App)).collect::<Result<BTreeSet<_>, _>>()?;
         objects.extend(
@@ -96,31 +95,31 @@ impl Teams for Service {
             false => TeamChange::Assign { name: name.clone(), objects },
         };
         let warnings =
-            check_consequences(&replica, &name, &change, Some("then run this command again")).await?;
-        propose(&replica, request, change).await?;
-        Ok(Response::new(v1::Team { warnings, ..describe(&replica.fleet(), &name)? }))
+            check_consequences(&caller, &name, &change, Some("then run this command again")).await?;
+        propose(&caller, request, change).await?;
+        Ok(Response::new(v1::Team { warnings, ..describe(&caller.fleet(), &name)? }))
     }
 }
 
 async fn propose(
-    replica: &CallerContext,
+    caller: &CallerContext,
     request: Option<v1::RequestId>,
     change: TeamChange,
 ) -> Result<(), Status> {
-    let result = replica.propose(request_id(request), Change::Team(change)).await?;
+    let result = caller.propose(request_id(request), Change::Team(change)).await?;
     result.map(drop).map_err(|rejection| rejected(&rejection))
 }
 
 /// Finds the apps and certificates that would violate their grants or conflict with others after a change. If `hint` is
 /// set, a violation by `team` rejects the change. All other violations are returned as warnings.
 async fn check_consequences(
-    replica: &CallerContext,
+    caller: &CallerContext,
     team: &str,
     change: &TeamChange,
     hint: Option<&'static str>,
 ) -> Result<Vec<String>, Status> {
-    let (before, team) = (replica.fleet(), team.to_owned());
-    let command = Command { request: None, time: replica.now(), change: Change::Team(change.clone()) };
+    let (before, team) = (caller.fleet(), team.to_owned());
+    let command = Command { request: None, time: caller.now(), change: Change::Team(change.clone()) };
     spawn_blocking(move || {
         let mut after = Fleet::clone(&before);
         // A rejected change alters nothing here, and is reported when it is proposed.

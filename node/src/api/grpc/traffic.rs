@@ -10,8 +10,8 @@ use tonic::{Request, Status};
 
 use super::{fleet, forward};
 use crate::{
+    api::context::NodeContext,
     host::clock,
-    node::NodeContext,
     raft::{peer::channel::PeerChannel, replica::Replica},
     security::teams::Visibility,
     telemetry::traffic_history::{STEP_MS, Steps, current_step, merge, steps_to_pb},

@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::fleet::{app_name, find_app, find_visible_app};
 use crate::{
-    api::convert,
+    api::{context::ControlPlane, convert},
     balancer::{
         desired::{Endpoint, EndpointState, Services},
         export::{self, Export},
@@ -36,12 +36,13 @@ pub(super) struct ExportWatch {
 }
 
 impl ExportWatch {
-    pub(super) fn new(replica: Arc<Replica>, request: v1::ExportRequest) -> Result<Self, Status> {
+    pub(super) fn new(control: &ControlPlane, request: v1::ExportRequest) -> Result<Self, Status> {
+        let replica = control.replica.clone();
         let apps = request.apps.iter().map(|app| app_name(app)).collect::<Result<BTreeSet<_>, _>>()?;
         for app in &apps {
             find_app(&replica.fleet(), app)?;
         }
-        Ok(Self { services: replica.services.subscribe(), replica, apps, request, last: None })
+        Ok(Self { services: control.balancers.services.subscribe(), replica, apps, request, last: None })
     }
 
     pub(super) async fn next(this: Option<Self>) -> Option<(Result<v1::ExportReply, Status>, Option<Self>)> {
@@ -144,26 +145,27 @@ impl EventWatch {
 
 /// Streams the status of a rollout after every change, until it has finished or this node is no longer the leader.
 pub(super) fn rollout(
-    replica: Arc<Replica>,
+    control: Arc<ControlPlane>,
     app: AppName,
     generation: GenerationId,
 ) -> impl Stream<Item = Result<v1::Rollout, Status>> + Send {
     struct Watcher {
-        replica: Arc<Replica>,
+        control: Arc<ControlPlane>,
         last: Option<v1::Rollout>,
         done: bool,
     }
-    let watcher = Watcher { replica, last: None, done: false };
+    let watcher = Watcher { control, last: None, done: false };
     futures_util::stream::unfold(watcher, move |mut watcher| {
         let app = app.clone();
         async move {
             if watcher.done {
                 return None;
             }
-            let replica = watcher.replica.clone();
+            let control = watcher.control.clone();
+            let replica = &control.replica;
             let mut fleet = replica.fleet.clone();
-            let mut reports = replica.reports.changes();
-            let mut waiting = replica.waiting.subscribe();
+            let mut reports = control.reports.changes();
+            let mut waiting = control.coordinator.waiting.subscribe();
             loop {
                 if replica.leader_term().is_none() {
                     watcher.done = true;
@@ -175,7 +177,7 @@ pub(super) fn rollout(
                         &fleet,
                         &app,
                         generation,
-                        &replica.reports,
+                        &control.reports,
                         &waiting.borrow_and_update(),
                     )
                 };

@@ -10,9 +10,9 @@ use tonic::{
     service::Routes,
 };
 
-use crate::{
-    api::grpc::APPLY_BYTES_MAX,
-    security::{AuthenticatedCaller, AuthzService},
+use crate::api::{
+    auth::{AuthenticatedCaller, AuthzService},
+    grpc::APPLY_BYTES_MAX,
 };
 
 pub(super) type Services = AuthzService<Routes>;

@@ -22,7 +22,7 @@ use super::{
     problem::Problem,
     routes::{Cursor, ResponseMode, RouteMatch},
 };
-use crate::security::AuthenticatedCaller;
+use crate::api::auth::AuthenticatedCaller;
 
 /// The id of the final event of a stream.
 const END: &str = "end";

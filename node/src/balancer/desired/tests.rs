@@ -3,9 +3,9 @@ use std::{sync::Arc, time::Duration};
 use flotilla_raft_store::{Availability, Change, GenerationState};
 
 use super::*;
-use crate::coordinator::{
-    observed::TargetReport,
-    plan::testing::{self, TestLog, app, spec},
+use crate::{
+    cluster::observed::TargetReport,
+    coordinator::plan::testing::{self, TestLog, app, spec},
 };
 
 /// Three nodes that serve `web` on port 8080, and their reports.
@@ -96,7 +96,7 @@ impl Scenario {
 fn target(available: u32) -> TargetReport {
     TargetReport {
         target: "10.0.0.1:80".to_owned(),
-        resolution: crate::coordinator::observed::Resolution::Resolved,
+        resolution: crate::cluster::observed::Resolution::Resolved,
         endpoints: 1,
         available,
         ejected: 0,

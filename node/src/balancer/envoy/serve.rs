@@ -28,13 +28,13 @@ use super::{
     session::{Incremental, Session, StateOfTheWorld},
 };
 use crate::{
-    api::grpc::incoming,
     balancer::{
+        Balancers,
         desired::{Service, Services},
         fence,
         status::Client,
     },
-    raft::{peer, replica::Replica},
+    host::sockets::incoming,
 };
 
 /// HTTP/2 keepalive interval, which detects clients that disappear without a FIN.
@@ -50,10 +50,10 @@ type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 /// Serves xDS until the future is dropped.
 pub(in crate::balancer) async fn run(
     listener: TcpListener,
-    replica: Arc<Replica>,
+    state: Arc<Balancers>,
     balancer: String,
 ) -> Result<(), tonic::transport::Error> {
-    let xds = XdsService { replica, balancer };
+    let xds = XdsService { state, balancer };
     Server::builder()
         .http2_keepalive_interval(Some(KEEPALIVE))
         .max_concurrent_streams(STREAMS_MAX)
@@ -65,7 +65,7 @@ pub(in crate::balancer) async fn run(
 
 #[derive(Clone)]
 struct XdsService {
-    replica: Arc<Replica>,
+    state: Arc<Balancers>,
     balancer: String,
 }
 
@@ -77,17 +77,19 @@ enum StreamRoute {
 
 impl XdsService {
     fn route<T>(&self, request: &Request<T>) -> Result<StreamRoute, Status> {
-        let replica = &self.replica;
-        let leader = replica.leader().ok_or_else(|| Status::unavailable("no leader is known"))?;
-        if leader == replica.me() {
-            let term =
-                replica.leader_term().ok_or_else(|| Status::unavailable("the leader is not ready yet"))?;
+        let state = &self.state;
+        let leader = state.replica.leader().ok_or_else(|| Status::unavailable("no leader is known"))?;
+        if leader == state.replica.me() {
+            let term = state
+                .replica
+                .leader_term()
+                .ok_or_else(|| Status::unavailable("the leader is not ready yet"))?;
             return Ok(StreamRoute::Local { term });
         }
         if request.metadata().get(FORWARDED_BY_HEADER).is_some() {
             return Err(Status::unavailable("the leader has changed"));
         }
-        let fleet = replica.fleet();
+        let fleet = state.replica.fleet();
         let port = fleet.balancers.get(&self.balancer).and_then(|balancer| match &balancer.kind {
             BalancerKind::Envoy { port, .. } => Some(*port),
             BalancerKind::Haproxy(_)
@@ -99,14 +101,14 @@ impl XdsService {
         let (Some(port), Some((host, _))) = (port, host) else {
             return Err(Status::unavailable("the leader has no address"));
         };
-        let channel = peer::channel(&format!("{host}:{port}"));
+        let channel = state.replica.peers.connector.channel(&format!("{host}:{port}"));
         Ok(StreamRoute::Forward(channel.map_err(|err| Status::unavailable(err.to_string()))?))
     }
 
     /// Resolves when the leader changes. The old leader may hang without closing the connection, so a forwarded stream
     /// is ended at that point, and Envoy reconnects.
     fn leader_changed(&self) -> impl Future<Output = ()> + Send + 'static {
-        let mut metrics = self.replica.raft.metrics();
+        let mut metrics = self.state.replica.raft.metrics();
         let leader = metrics.borrow().current_leader;
         async move {
             let _stopped = metrics.wait_for(|metrics| metrics.current_leader != leader).await;
@@ -119,21 +121,21 @@ impl XdsService {
         request: Request<Streaming<S::Request>>,
         kind: &'static str,
     ) -> ResponseStream<S::Response> {
-        let replica = self.replica.clone();
-        let name = |node: NodeId| replica.fleet().node_name(node);
+        let state = self.state.clone();
+        let name = |node: NodeId| state.replica.fleet().node_name(node);
         let forwarded_by = request.metadata().get(FORWARDED_BY_HEADER).and_then(|node| node.to_str().ok());
-        let connected_via = forwarded_by.map_or_else(|| name(replica.me()), str::to_owned);
+        let connected_via = forwarded_by.map_or_else(|| name(state.replica.me()), str::to_owned);
         let client = Client { connected_via, kind: kind.to_owned(), ..Client::default() };
         let subscriber = Subscriber { balancer: self.balancer.clone(), client, ..Subscriber::default() };
         info!(balancer = self.balancer, peer = ?request.remote_addr(), kind, "xDS client connected");
-        let id = replica.xds_subscribers.register(subscriber);
+        let id = state.xds_subscribers.register(subscriber);
         let responder = Responder::<S> {
             requests: request.into_inner(),
             session: S::new(term),
-            services: replica.services.subscribe(),
-            metrics: replica.raft.metrics(),
+            services: state.services.subscribe(),
+            metrics: state.replica.raft.metrics(),
             term,
-            guard: SubscriberGuard { replica, id },
+            guard: SubscriberGuard { state, id },
             balancer: self.balancer.clone(),
         };
         Box::pin(futures_util::stream::unfold(Some(responder), Responder::next_response))
@@ -142,13 +144,13 @@ impl XdsService {
 
 /// Unregisters a stream from `XdsSubscribers` when dropped.
 struct SubscriberGuard {
-    replica: Arc<Replica>,
+    state: Arc<Balancers>,
     id: u64,
 }
 
 impl Drop for SubscriberGuard {
     fn drop(&mut self) {
-        self.replica.xds_subscribers.unregister(self.id);
+        self.state.xds_subscribers.unregister(self.id);
     }
 }
 
@@ -170,7 +172,7 @@ impl<S: Session> Responder<S> {
             if let Some(services) = services
                 && let Some(response) = this.session.next_response(&services)
             {
-                if let Err(reason) = fence(&this.guard.replica, this.term).await {
+                if let Err(reason) = fence(&this.guard.state.replica, this.term).await {
                     debug!(why = reason, "xDS update not sent: leadership not confirmed");
                     return Some((Err(Status::unavailable(reason)), None));
                 }
@@ -206,7 +208,7 @@ impl<S: Session> Responder<S> {
     /// them yet.
     fn visible_services(&mut self) -> Option<BTreeMap<String, Arc<Service>>> {
         let services = self.services.borrow_and_update().clone();
-        let fleet = self.guard.replica.fleet();
+        let fleet = self.guard.state.replica.fleet();
         let settings = fleet.balancers.get(&self.balancer)?;
         if services.index == 0 {
             return None;
@@ -217,7 +219,7 @@ impl<S: Session> Responder<S> {
 
     fn report(&self, pushes: u64) {
         let stream = self.session.stream();
-        self.guard.replica.xds_subscribers.update(self.guard.id, |subscriber| {
+        self.guard.state.xds_subscribers.update(self.guard.id, |subscriber| {
             subscriber.client.id.clone_from(&stream.node);
             subscriber.client.sent = stream.version();
             subscriber.client.acknowledged = stream.acknowledged();
@@ -226,7 +228,7 @@ impl<S: Session> Responder<S> {
         });
         if pushes > 0 {
             crate::telemetry::metrics::record_balancer_push(&self.balancer, pushes, "ok");
-            self.guard.replica.balancer_statuses.update(&self.balancer, |status| {
+            self.guard.state.statuses.update(&self.balancer, |status| {
                 status.pushes += pushes;
                 status.pushed_at = Some(tokio::time::Instant::now());
             });
@@ -236,7 +238,7 @@ impl<S: Session> Responder<S> {
 
 /// Wraps the client's request stream for forwarding to the leader. The stream ends at the first error.
 fn forward_requests<T: Send + 'static>(
-    replica: &Replica,
+    state: &Balancers,
     requests: Streaming<T>,
 ) -> Result<Request<impl Stream<Item = T> + Send + 'static>, Status> {
     let forwarded = futures_util::stream::unfold(requests, |mut requests| async {
@@ -244,7 +246,7 @@ fn forward_requests<T: Send + 'static>(
         Some((request, requests))
     });
     let mut request = Request::new(forwarded);
-    let me = replica.fleet().node_name(replica.me());
+    let me = state.replica.fleet().node_name(state.replica.me());
     let me = MetadataValue::try_from(me).map_err(|_| Status::internal("the node name is not ASCII"))?;
     request.metadata_mut().insert(FORWARDED_BY_HEADER, me);
     Ok(request)
@@ -263,7 +265,7 @@ impl XdsService {
                 Ok(Response::new(self.serve_stream::<StateOfTheWorld>(term, request, kind)))
             }
             StreamRoute::Forward(channel) => {
-                let forwarded = forward_requests(&self.replica, request.into_inner())?;
+                let forwarded = forward_requests(&self.state, request.into_inner())?;
                 let mut client = AggregatedDiscoveryServiceClient::new(channel);
                 let responses = client.stream_aggregated_resources(forwarded).await?.into_inner();
                 Ok(Response::new(responses.take_until(self.leader_changed()).boxed()))
@@ -281,7 +283,7 @@ impl XdsService {
                 Ok(Response::new(self.serve_stream::<Incremental>(term, request, kind)))
             }
             StreamRoute::Forward(channel) => {
-                let forwarded = forward_requests(&self.replica, request.into_inner())?;
+                let forwarded = forward_requests(&self.state, request.into_inner())?;
                 let mut client = AggregatedDiscoveryServiceClient::new(channel);
                 let responses = client.delta_aggregated_resources(forwarded).await?.into_inner();
                 Ok(Response::new(responses.take_until(self.leader_changed()).boxed()))

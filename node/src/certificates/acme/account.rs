@@ -14,7 +14,7 @@ use serde_json::{Map, Value};
 use tracing::{info, warn};
 
 use super::{AcmeClient, Cause, Failure, http::HttpsTransport};
-use crate::security;
+use crate::security::Credentials;
 
 /// An ACME account that is ready to send requests.
 #[derive(Clone)]
@@ -54,7 +54,7 @@ impl AcmeClient {
             (!settings.ca.is_empty()).then(|| self.read_secret_or_file(&fleet, &settings.ca)).transpose()?;
         let tls = certificate::client(roots).map_err(Failure::temporary)?;
         let builder = Account::builder_with_http(Box::new(HttpsTransport { tls }));
-        let session = match load_account(&fleet, &issuer)? {
+        let session = match load_account(&self.replica.credentials, &fleet, &issuer)? {
             Some(stored) => {
                 let credentials = serde_json::from_value(stored.credentials.clone().into());
                 let credentials = credentials.context("failed to parse the ACME account")?;
@@ -99,7 +99,8 @@ impl AcmeClient {
     }
 
     async fn store_account(&self, stored: &StoredAccount) -> anyhow::Result<Blob> {
-        let account = security::seal_content(&self.replica.fleet(), &serde_json::to_vec(stored)?)?;
+        let account =
+            self.replica.credentials.seal_content(&self.replica.fleet(), &serde_json::to_vec(stored)?)?;
         self.propose(OrderChange::Account { account: account.clone() }).await?;
         Ok(account)
     }
@@ -109,7 +110,9 @@ impl AcmeClient {
         let fleet = self.replica.fleet();
         let Some(issuer) = &fleet.issuer else { return Ok(()) };
         let desired = contact_urls(&issuer.settings);
-        if load_account(&fleet, issuer)?.is_none_or(|stored| stored.contact.unwrap_or_default() == desired) {
+        if load_account(&self.replica.credentials, &fleet, issuer)?
+            .is_none_or(|stored| stored.contact.unwrap_or_default() == desired)
+        {
             return Ok(());
         }
         let session = self.account().await?;
@@ -172,11 +175,15 @@ impl AcmeClient {
 }
 
 /// Returns the stored account, if there is one and it belongs to this issuer's directory.
-fn load_account(fleet: &Fleet, issuer: &Issuer) -> anyhow::Result<Option<StoredAccount>> {
+fn load_account(
+    credentials: &Credentials,
+    fleet: &Fleet,
+    issuer: &Issuer,
+) -> anyhow::Result<Option<StoredAccount>> {
     if issuer.account.is_empty() {
         return Ok(None);
     }
-    let stored: StoredAccount = serde_json::from_slice(&security::unseal(fleet, &issuer.account)?)
+    let stored: StoredAccount = serde_json::from_slice(&credentials.unseal(fleet, &issuer.account)?)
         .context("failed to parse the ACME account")?;
     // The directory may have been changed while the account was being created.
     let directory = stored.credentials.get("directory").and_then(Value::as_str);

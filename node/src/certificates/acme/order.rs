@@ -18,9 +18,7 @@ use tracing::{info, warn};
 
 use super::{AcmeClient, Cause, Failure, account::AccountSession, propose, renewal_info};
 use crate::{
-    balancer::status::ObservedState,
-    certificates::{self, challenge, plan},
-    security,
+    certificates::{challenge, clock, plan},
     telemetry::metrics,
 };
 
@@ -85,7 +83,7 @@ impl AcmeClient {
         if order.state().status == OrderStatus::Invalid {
             return Err(invalid_order_failure(&mut order).await);
         }
-        let key = security::unseal(&self.replica.fleet(), &open.key)?;
+        let key = self.replica.credentials.unseal(&self.replica.fleet(), &open.key)?;
         if order.state().status == OrderStatus::Ready {
             order.finalize_csr(&signing_request(&key, host)?).await.map_err(failed)?;
         }
@@ -108,7 +106,7 @@ impl AcmeClient {
         let fleet = self.replica.fleet();
         let current = fleet.certificates.get(host).filter(|existing| existing.origin != Origin::Internal);
         let current = current.and_then(|existing| CertificateInfo::of(&existing.chain));
-        check_issued(host, &open.url, &checked.facts, current.as_ref(), certificates::now())?;
+        check_issued(host, &open.url, &checked.facts, current.as_ref(), clock::unix_seconds())?;
         // An import or a change of CA may have cancelled the order in the meantime.
         let is_current =
             fleet.issuer.as_ref().is_some_and(|now| now.settings.directory == session.settings().directory);
@@ -133,7 +131,8 @@ impl AcmeClient {
             KeyKind::P384 => &rcgen::PKCS_ECDSA_P384_SHA384,
         };
         let key = KeyPair::generate_for(algorithm).context("failed to generate a key")?;
-        let key = security::seal_content(&self.replica.fleet(), key.serialize_pem().as_bytes())?;
+        let key =
+            self.replica.credentials.seal_content(&self.replica.fleet(), key.serialize_pem().as_bytes())?;
         let open = OpenOrder { url: order.url().to_owned(), key, proof: challenge };
         self.propose(OrderChange::Begin { host: host.to_owned(), order: open.clone() }).await?;
         info!(host, order = open.url, "certificate ordered");
@@ -236,9 +235,7 @@ impl AcmeClient {
         let apps = challenge::apps_to_route(&self.replica.fleet(), host, port);
         let is_routed = |app: &AppName| {
             challenge::is_routed(&self.replica.fleet(), app, self.replica.now(), |balancer| {
-                let servers = self.replica.balancer_statuses.get(balancer).unwrap_or_default().servers;
-                let mut ready = servers.iter().filter(|server| server.observed == ObservedState::Ready);
-                ready.any(|server| server.app == *app && server.address.port() == port)
+                (self.routes_to)(balancer, app, port)
             })
         };
         let deadline = Instant::now() + challenge::BALANCER_TIMEOUT;
@@ -250,23 +247,17 @@ impl AcmeClient {
     /// Waits until every live node has applied the Raft log up to `index`, because the CA may connect to any of them.
     async fn wait_for_nodes(&self, index: u64) {
         let all_applied = async {
-            let mut reports = self.replica.reports.changes();
+            let mut heartbeats = self.replica.liveness.changes();
             loop {
-                reports.borrow_and_update();
+                heartbeats.borrow_and_update();
                 let fleet = self.replica.fleet();
                 let present =
                     fleet.members.iter().filter(|(_, member)| member.availability != Availability::Left);
                 let is_behind = |node| {
-                    let is_live = self.replica.reports.is_live(node);
-                    is_live
-                        && self
-                            .replica
-                            .reports
-                            .last_report(node)
-                            .is_none_or(|(_, report)| report.applied < index)
+                    self.replica.liveness.current(node).is_some_and(|heartbeat| heartbeat.applied < index)
                 };
                 let is_any_behind = present.map(|(node, _)| *node).any(is_behind);
-                if !is_any_behind || reports.changed().await.is_err() {
+                if !is_any_behind || heartbeats.changed().await.is_err() {
                     return;
                 }
             }

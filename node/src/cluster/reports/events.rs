@@ -11,7 +11,7 @@ use flotilla_spec::AppName;
 use imbl::ordmap::DiffItem;
 use tokio::time::Instant;
 
-use crate::coordinator::observed::{GenerationReport, Generations, ProbeState, Readiness};
+use crate::cluster::observed::{GenerationReport, Generations, ProbeState, Readiness};
 
 type Key = (AppName, GenerationId);
 
@@ -123,7 +123,7 @@ fn describe_changes(before: &GenerationReport, after: &GenerationReport) -> Opti
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::coordinator::observed::{ProbeKind, ProbeReport, Resolution, TargetReport};
+    use crate::cluster::observed::{ProbeKind, ProbeReport, Resolution, TargetReport};
 
     fn report(state: ProbeState, repairs: u64) -> Generations {
         let probe = ProbeReport {

@@ -6,9 +6,9 @@ use flotilla_raft_store::{Desired, GenerationId, NodeId, Timestamp, Transition};
 use flotilla_spec::Replicas;
 
 use super::{AppView, DesiredState, Plan, WaitReason, join::Join};
-use crate::coordinator::{
-    observed::Readiness,
-    placement::{self, LivenessSets},
+use crate::{
+    cluster::observed::Readiness,
+    coordinator::placement::{self, LivenessSets},
 };
 
 /// Removes generations from their nodes in three steps: drain, remove, forget. Each step starts once the node reports

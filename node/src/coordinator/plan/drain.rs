@@ -10,9 +10,9 @@ use flotilla_raft_store::{Desired, Drain, DrainPhase, Fleet, NodeId, Timestamp, 
 use flotilla_spec::AppName;
 
 use super::{Plan, waiting::ceil_seconds};
-use crate::coordinator::{
-    observed::{BalancerDrainStatus, ObservedState, Readiness},
-    placement,
+use crate::{
+    cluster::observed::{BalancerDrainStatus, ObservedState, Readiness},
+    coordinator::placement,
 };
 
 /// Maximum number of reasons that are listed; the rest are only counted.

@@ -24,7 +24,7 @@ use flotilla_proxy::{GenerationStats, metrics::LATENCY_BUCKETS};
 use flotilla_raft_store::GenerationId;
 use flotilla_spec::AbortOn;
 
-use crate::coordinator::observed::{BakeWindow, Baseline, is_silence};
+use crate::cluster::observed::{BakeWindow, Baseline, is_silence};
 
 /// Minimum number of requests to the old generation for its failure rate to count. One failure in three requests must
 /// not mask the failures of the new generation.

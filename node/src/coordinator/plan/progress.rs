@@ -16,10 +16,8 @@ use super::{
 };
 use crate::{
     certificates,
-    coordinator::{
-        observed::{GenerationReport, ObservedNode, Readiness},
-        pace,
-    },
+    cluster::observed::{GenerationReport, ObservedNode, Readiness},
+    coordinator::pace,
 };
 
 /// Minimum interval between restarts of a bake, so that a flapping target causes few log entries.

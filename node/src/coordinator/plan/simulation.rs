@@ -22,12 +22,8 @@ use super::{
     testing::{TestLog, app, member, spec},
 };
 use crate::{
-    coordinator::{
-        dirty_set::DirtySet,
-        observed::{ObservedNode, ObservedState, Readiness},
-        pace, placement,
-        window::BakeWindows,
-    },
+    cluster::observed::{ObservedNode, ObservedState, Readiness},
+    coordinator::{dirty_set::DirtySet, pace, placement, window::BakeWindows},
     simulated::{convergence::convergence_error, fake_proxy::FakeProxy},
 };
 

@@ -11,7 +11,7 @@ use flotilla_spec::{AppName, AppSpec};
 
 pub(crate) use crate::simulated::fake_proxy::report;
 
-use crate::coordinator::observed::{GenerationReport, Readiness};
+use crate::cluster::observed::{GenerationReport, Readiness};
 
 #[derive(Default)]
 pub(crate) struct TestLog {

@@ -45,10 +45,11 @@ use super::{
     plan,
     testing::{TestLog, app, expected_report, member, report, spec},
 };
-use crate::coordinator::{
-    observed::{Baseline, GenerationReport, Generations, NodeLoad, ObservedNode, ObservedState, Readiness},
-    placement,
-    window::BakeWindows,
+use crate::{
+    cluster::observed::{
+        Baseline, GenerationReport, Generations, NodeLoad, ObservedNode, ObservedState, Readiness,
+    },
+    coordinator::{placement, window::BakeWindows},
 };
 
 const REPORT_TIMEOUT: Duration = Duration::from_millis(1500);

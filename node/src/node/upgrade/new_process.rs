@@ -4,14 +4,13 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    os::fd::AsFd as _,
-    os::unix::net::UnixStream,
+    os::{fd::AsFd as _, unix::net::UnixStream},
     sync::Arc,
     time::Duration,
 };
 
 use anyhow::{Context as _, bail};
-use flotilla_proxy::{InheritedPort, Proxy};
+use flotilla_proxy::InheritedPort;
 use flotilla_raft_store::{Desired, Fleet, Identity, LastKnownGood, NodeId, codec::decode_fleet};
 use flotilla_spec::AppName;
 use nix::{
@@ -34,8 +33,9 @@ use super::{
 };
 use crate::{
     agent::{Agent, CrashJournal, RunningState},
+    api::context::Components,
+    cluster::observed::Readiness,
     config::Config,
-    coordinator::observed::Readiness,
     failpoints::{self, Failpoint},
     host::sockets,
 };
@@ -98,16 +98,13 @@ impl OldProcess {
 
     /// Prepares all served generations, reports that it is ready, and receives the sockets. Returns the state that the
     /// node served last; `None` if it belongs to no cluster.
-    pub(crate) async fn prepare(
-        &mut self,
-        config: &Config,
-        proxy: &Proxy,
-    ) -> anyhow::Result<Option<LastKnownGood>> {
+    pub(crate) async fn prepare(&mut self, context: &Components) -> anyhow::Result<Option<LastKnownGood>> {
+        let Components { config, proxy, .. } = context;
         proxy.await_sockets();
         let initial = self.fleet.take();
         if let Some(fleet) = &initial {
             let healthy: BTreeSet<&str> = self.hello.well.iter().map(String::as_str).collect();
-            warm_up(NodeId(self.hello.node), fleet, &healthy, config, proxy).await?;
+            warm_up(NodeId(self.hello.node), fleet, &healthy, context).await?;
         }
         info!(generations = self.hello.well.len(), before = self.hello.version, "ready to take over");
         self.channel.send(&ChildMessage::Ready)?;
@@ -159,11 +156,11 @@ async fn warm_up(
     me: NodeId,
     fleet: &Fleet,
     healthy: &BTreeSet<&str>,
-    config: &Config,
-    proxy: &Proxy,
+    Components { config, proxy, secrets, .. }: &Components,
 ) -> anyhow::Result<()> {
     let (_sender, desired) = watch::channel(build_state(me, prepare_only(fleet, me), config));
-    let (agent, mut running) = Agent::from_config(desired, proxy.clone(), config, CrashJournal::default());
+    let (agent, mut running) =
+        Agent::new(desired, proxy.clone(), config, secrets.clone(), CrashJournal::default());
     let ready = async {
         loop {
             let waiting = pending_generations(&running.borrow_and_update(), healthy)?;

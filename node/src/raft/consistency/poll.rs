@@ -11,10 +11,7 @@ use super::decide::{
     ClusterRef, ClusterRelation, ClusterView, Difference, LocalNode, LogState, MembershipStatus, PeerState,
     RelatedNode,
 };
-use crate::{
-    api::convert,
-    raft::{peer, replica::Replica},
-};
+use crate::raft::{convert, peer, replica::Replica};
 
 /// How long to wait for a peer's response. It is short because this node may be the first of the cluster to start.
 const TIMEOUT: Duration = Duration::from_millis(500);
@@ -75,7 +72,7 @@ impl Transport for GrpcTransport<'_> {
     async fn recall(&self, target: &PollTarget, request: v1::RecallRequest) -> Option<v1::RecallReply> {
         let mut client = match target.node {
             Some(node) => self.replica.peers.client(node).ok()?,
-            None => PeerClient::new(peer::channel(&target.address).ok()?),
+            None => PeerClient::new(self.replica.peers.connector.channel(&target.address).ok()?),
         };
         Some(client.recall(request).await.ok()?.into_inner())
     }
@@ -93,11 +90,8 @@ pub(crate) async fn collect_view(
     let confirm_leadership = leadership == Leadership::Confirmed;
     let timeout = if confirm_leadership { TIMEOUT * 2 + replica.heartbeat } else { TIMEOUT };
     let call = async |target: PollTarget| {
-        let envelope = v1::Envelope {
-            cluster_id: target.cluster.0.clone(),
-            from: replica.me().0,
-            to: convert::ANY_NODE.0,
-        };
+        let envelope =
+            v1::Envelope { cluster_id: target.cluster.0.clone(), from: replica.me().0, to: peer::ANY_NODE.0 };
         let request =
             v1::RecallRequest { envelope: Some(envelope), history: history.clone(), confirm_leadership };
         let reply = tokio::time::timeout(timeout, transport.recall(&target, request)).await;
@@ -136,7 +130,7 @@ pub(crate) async fn collect_view(
         let peer = peer_state(replica, &fleet, &target, reply);
         // A seed may be an alias of this node, or of a node that has already responded.
         let is_known = |id| id == replica.me() || view.peers.iter().any(|known| known.id == id);
-        if peer.id == convert::ANY_NODE || !is_known(peer.id) {
+        if peer.id == peer::ANY_NODE || !is_known(peer.id) {
             view.peers.push(peer);
         }
     }
@@ -201,7 +195,7 @@ fn peer_state(replica: &Replica, fleet: &Fleet, target: &PollTarget, reply: v1::
     let membership = if reply.dismissed { MembershipStatus::Removed } else { MembershipStatus::Current };
     // Members of version 0.2 report only these fields. If such a member has a leader, it is treated as the leader.
     let basics = PeerState {
-        id: target.node.unwrap_or(convert::ANY_NODE),
+        id: target.node.unwrap_or(peer::ANY_NODE),
         name: target.node.map_or_else(|| target.address.clone(), |node| fleet.node_name(node)),
         last_index: reply.reached,
         leader,
@@ -315,7 +309,7 @@ impl Replica {
             reached: self.last_index(),
             leader: self.leader_status().leader.map_or(0, |leader| leader.0),
             successor: None,
-            lives: self.leader_term().is_some() && self.reports.is_live(current),
+            lives: self.leader_term().is_some() && self.liveness.is_live(current),
             state: Some(v1::ReplicaState { has_replaced_sender: current != from && !is_removed, ..state }),
         })
     }

@@ -35,7 +35,10 @@ use super::{
     channel::{PeerChannel, transfer_time},
     peer_client,
 };
-use crate::{api::convert, raft::consistency::log_check::SentAppend, telemetry::metrics};
+use crate::{
+    raft::{consistency::log_check::SentAppend, convert},
+    telemetry::metrics,
+};
 
 const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
 

@@ -13,7 +13,7 @@ use super::{
     Denial, granted_hosts, has_certificate_for, has_port,
     pattern::{covers, identified_app, is_narrower},
 };
-use crate::certificates;
+use crate::security::app_certificates;
 
 const ADMIN_HINT: &str = "use one of your own, or have an admin apply the app once";
 
@@ -138,7 +138,9 @@ impl<'a> Conflicts<'a> {
     fn check(&self, spec: &AppSpec, resource: &Resource<'_>) -> Result<(), ConflictError> {
         match (resource, self.team) {
             (Resource::Host(host), _) if is_identity_of(spec, host) => Ok(()),
-            (Resource::Certificate(name, _), _) if is_identity_of(spec, certificates::host_of_name(name)) => {
+            (Resource::Certificate(name, _), _)
+                if is_identity_of(spec, app_certificates::host_of_name(name)) =>
+            {
                 Ok(())
             }
             (Resource::Host(host), _) => {
@@ -273,7 +275,7 @@ impl<'a> Conflicts<'a> {
             .certificates
             .get(name)
             .is_some_and(|certificate| certificate.origin != Origin::Imported);
-        let host = certificates::host_of_name(name);
+        let host = app_certificates::host_of_name(name);
         let needs_host = identified_app(host).is_some() || is_managed && !self.own.hosts.contains(host);
         match needs_host && !self.is_granted(name) {
             true => self.check_host(host),
@@ -298,7 +300,7 @@ impl<'a> Conflicts<'a> {
         check_shared(self.others_use_certificate(name), false)?;
         let hosts = info.iter().flat_map(|info| &info.hosts).map(String::as_str);
         let is_own = |host: &str| self.own.hosts.contains(host) && identified_app(host).is_none();
-        let mut hosts = hosts.chain([certificates::host_of_name(name)]).filter(|host| !is_own(host));
+        let mut hosts = hosts.chain([app_certificates::host_of_name(name)]).filter(|host| !is_own(host));
         hosts.try_for_each(|host| self.check_host(host))
     }
 
@@ -340,7 +342,7 @@ fn routed_hosts(spec: &AppSpec) -> impl Iterator<Item = String> {
 
 fn is_identity(resource: &Resource<'_>) -> bool {
     matches!(resource, Resource::Host(host) if identified_app(host).is_some())
-        || matches!(resource, Resource::Certificate(name, _) if identified_app(certificates::host_of_name(name)).is_some())
+        || matches!(resource, Resource::Certificate(name, _) if identified_app(app_certificates::host_of_name(name)).is_some())
 }
 
 fn is_identity_of(spec: &AppSpec, host: &str) -> bool {

@@ -4,6 +4,9 @@ use std::collections::BTreeSet;
 
 use flotilla_raft_store::Grant;
 use flotilla_spec::{Reference, Resource};
+use tonic::{Code, Status};
+
+use crate::error::status;
 
 /// Maximum number of missing grants listed in one message.
 const LISTED_MAX: usize = 20;
@@ -85,5 +88,11 @@ impl Denial {
             message: format!("{subject}: team {team} has no grant for {list}{more}"),
             help: hints.into_iter().chain(command).collect::<Vec<_>>().join("; "),
         }
+    }
+}
+
+impl From<Denial> for Status {
+    fn from(Denial { code, message, help }: Denial) -> Status {
+        status(Code::PermissionDenied, &message, code, &help)
     }
 }

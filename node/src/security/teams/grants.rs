@@ -15,7 +15,7 @@ use super::{
     granted_hosts, has_certificate_for, has_port, networks,
     pattern::{covers, identified_app, matches, matches_path},
 };
-use crate::certificates;
+use crate::security::app_certificates;
 
 /// Fails if the spec needs a grant that the team does not have.
 pub(super) fn check_grants(fleet: &Fleet, team: &str, spec: &AppSpec) -> Result<(), Denial> {
@@ -172,6 +172,6 @@ impl<'a> Grants<'a> {
             .certificates
             .get(name)
             .is_some_and(|certificate| certificate.origin != Origin::Imported);
-        is_managed && self.has_host(certificates::host_of_name(name))
+        is_managed && self.has_host(app_certificates::host_of_name(name))
     }
 }

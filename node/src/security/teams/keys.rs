@@ -6,7 +6,7 @@ use flotilla_proxy::certificate::CertificateInfo;
 use flotilla_raft_store::{Fleet, Grant, Object, Origin};
 
 use super::{Denial, Scope, conflicts::Conflicts, denial::MissingGrant, granted_hosts, pattern::covers};
-use crate::certificates;
+use crate::security::app_certificates;
 
 const NAME_TAKEN_HINT: &str = "names are unique in the fleet: choose another one";
 
@@ -110,7 +110,7 @@ impl Scope {
     pub(crate) fn check_renew(&self, fleet: &Fleet, name: &str) -> Result<(), Denial> {
         let Some(team) = self.team_for_keys()? else { return Ok(()) };
         let owners: BTreeSet<_> =
-            certificates::requested_by(fleet, name).map(|app| fleet.teams.team_of_app(app)).collect();
+            app_certificates::requested_by(fleet, name).map(|app| fleet.teams.team_of_app(app)).collect();
         match owners == BTreeSet::from([Some(team)]) {
             true => Ok(()),
             false => self.check_owned(fleet, &Object::Certificate(name.to_owned())),

@@ -7,14 +7,13 @@ use std::{
     time::Duration,
 };
 
-use flotilla_proxy::GenerationStatus;
+use flotilla_proxy::{GenerationStatus, Proxy};
 use flotilla_raft_store::{Availability, Fleet, GenerationId, NodeId};
 use flotilla_spec::{AppName, MetricsDetail};
 use metrics::{Key, Label};
 use tokio::time::MissedTickBehavior;
 
 use super::{Exporter, REPLICAS_WANTED, families, registry::OTHER};
-use crate::node::NodeContext;
 
 /// How often stale series are removed.
 const GC_INTERVAL: Duration = Duration::from_secs(5);
@@ -23,16 +22,15 @@ const APPS_PER_BATCH: usize = 100;
 
 /// Periodically removes the stale series of apps that have changed. Series that still have a handle are checked again
 /// in the next round.
-pub(super) async fn run(exporter: &Exporter, shared: &NodeContext) {
+pub(super) async fn run(exporter: &Exporter, proxy: &Proxy, fleet: impl Fn() -> Option<Arc<Fleet>>) {
     let mut interval = tokio::time::interval(GC_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut running = shared.proxy.changes();
+    let mut running = proxy.changes();
     let mut previous = Arc::<Fleet>::default();
     let mut apps: BTreeSet<String> = BTreeSet::new();
     loop {
         interval.tick().await;
-        let replica = shared.replica.borrow().clone();
-        let Some(fleet) = replica.map(|replica| replica.fleet()) else { continue };
+        let Some(fleet) = fleet() else { continue };
         apps.extend(running.take().iter().map(|app| app.to_string()));
         apps.extend(fleet.apps_changed_since(&previous).iter().map(AppName::to_string));
         let mut held = BTreeSet::new();
@@ -40,7 +38,7 @@ pub(super) async fn run(exporter: &Exporter, shared: &NodeContext) {
             if count % APPS_PER_BATCH == APPS_PER_BATCH - 1 {
                 tokio::task::yield_now().await;
             }
-            let live = LiveLabels::for_app(&fleet, &app, &shared.proxy.status_of([app.as_str()]));
+            let live = LiveLabels::for_app(&fleet, &app, &proxy.status_of([app.as_str()]));
             if exporter.0.remove_stale(&app, |key| live.is_live(key)) {
                 held.insert(app);
             }

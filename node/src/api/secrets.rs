@@ -13,30 +13,36 @@ use flotilla_raft_store::{Change, Fleet, GenerationId, TrustChange};
 use flotilla_spec::{AppSpec, secrets};
 use tonic::Status;
 
-use super::{DataKey, data_key, join_tokens::internal_error, secret_files::StagingDir, users::require_mtls};
 use crate::{
     agent::{
         translate::{NodeSettings, translate},
         wasm_modules::FilterModules,
     },
     certificates,
-    error::{ApiError, status},
+    error::{internal_error, status},
     raft::replica::Replica,
+    security::{Credentials, DataKey, data_key, secret_files::StagingDir, tokens::require_mtls},
 };
 
-/// Prefix with which specs refer to a secret.
-pub(crate) const PREFIX: &str = "secret:";
 /// Maximum size of a secret, in bytes. A certificate chain with its key has a few KiB, a password file rarely more.
 const SECRET_BYTES_MAX: usize = 256 << 10;
 
 /// Prepares a new secret, or new content for one. Fails if something that uses the secret cannot load the content.
-pub(crate) async fn put_secret(fleet: Arc<Fleet>, request: v1::PutSecretRequest) -> Result<Change, Status> {
+pub(crate) async fn put_secret(
+    credentials: Arc<Credentials>,
+    fleet: Arc<Fleet>,
+    request: v1::PutSecretRequest,
+) -> Result<Change, Status> {
     // Thousands of apps may use the secret.
-    let task = tokio::task::spawn_blocking(move || seal_checked(&fleet, request));
+    let task = tokio::task::spawn_blocking(move || seal_checked(&credentials, &fleet, request));
     task.await.map_err(|error| internal_error(error.into()))?
 }
 
-fn seal_checked(fleet: &Fleet, request: v1::PutSecretRequest) -> Result<Change, Status> {
+fn seal_checked(
+    credentials: &Credentials,
+    fleet: &Fleet,
+    request: v1::PutSecretRequest,
+) -> Result<Change, Status> {
     require_mtls(fleet.trust.as_deref())?;
     let v1::PutSecretRequest { name, content, .. } = request;
     let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
@@ -51,7 +57,7 @@ fn seal_checked(fleet: &Fleet, request: v1::PutSecretRequest) -> Result<Change, 
             content.len()
         )));
     }
-    let identity = super::identity().ok_or(ApiError::Starting)?;
+    let identity = credentials.require_identity()?;
     let key = data_key(fleet, &identity).map_err(internal_error)?;
     check_content(fleet, &key, &name, &content).map_err(|reason| {
         let help = match reason.contains("is not the key of") {

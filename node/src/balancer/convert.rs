@@ -7,11 +7,13 @@ use flotilla_raft_store::{Balancer, BalancerKind, Fleet, GenerationId, Haproxy, 
 use flotilla_spec::{AppName, Protocol, ProxyMode};
 use tokio::time::Instant;
 
-use super::{MalformedMessage, protocol_to_text, required};
-use crate::balancer::{
-    self,
-    desired::{Endpoint, EndpointState, Service},
-    status::{Client, Health, ObservedState, Server, Status, SyncOutcome},
+use crate::{
+    balancer::{
+        self,
+        desired::{Endpoint, EndpointState, Service},
+        status::{Client, Health, ObservedState, Server, Status, SyncOutcome},
+    },
+    error::{MalformedMessage, required},
 };
 
 pub(crate) fn balancer_to_pb(fleet: &Fleet, name: &str, balancer: &Balancer) -> v1::Balancer {
@@ -299,4 +301,12 @@ fn port(number: u32) -> Result<u16, MalformedMessage> {
 
 fn app_name(name: &str) -> Result<AppName, MalformedMessage> {
     AppName::parse(name).map_err(|err| MalformedMessage(err.to_string()))
+}
+
+pub(crate) fn protocol_to_text(protocol: Protocol) -> &'static str {
+    match protocol {
+        Protocol::Tcp => "tcp",
+        Protocol::Http => "http",
+        Protocol::Udp => "udp",
+    }
 }

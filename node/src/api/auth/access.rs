@@ -16,12 +16,14 @@ use http::HeaderMap;
 use hyper::body::{Body as HttpBody, Frame};
 use tonic::{Code, Status, body::Body};
 
-use super::{
-    AuthzLayer,
-    caller::{AuthError, Caller, Clocks, ConnectionInfo},
-    tokens,
+use crate::{
+    api::auth::AuthzLayer,
+    error::status,
+    security::{
+        caller::{AuthError, Caller, Clocks, ConnectionInfo},
+        tokens,
+    },
 };
-use crate::error::status;
 
 /// How often the access of an open stream is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -35,7 +37,7 @@ pub(crate) struct Access {
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum Credential {
+pub(crate) enum Credential {
     /// A connection to the cluster port, and its authenticated peer: the user, or a node that forwards the call.
     Connection(ConnectionInfo, Caller),
     /// The id of a bearer token.
@@ -61,7 +63,7 @@ struct RevocableBody {
 }
 
 impl Access {
-    pub(super) fn new(credential: Credential, caller: &Caller, fleet: Option<&Fleet>) -> Self {
+    pub(crate) fn new(credential: Credential, caller: &Caller, fleet: Option<&Fleet>) -> Self {
         let user = match (caller, &credential) {
             (Caller::User { name, .. }, Credential::Connection(..) | Credential::Token(_)) => {
                 user_named(fleet, name).map(|user| (name.clone(), user.clone()))
@@ -105,7 +107,7 @@ impl Access {
 }
 
 impl AuthzLayer {
-    pub(super) fn check_access(&self, access: &Access) -> Result<(), Status> {
+    pub(crate) fn check_access(&self, access: &Access) -> Result<(), Status> {
         let fleet = self.shared.fleet();
         let state = (fleet.as_deref(), self.shared.is_secured(), self.now());
         access.check(state, |connection| self.authenticate_peer(connection)).map_err(Status::from)
@@ -121,7 +123,7 @@ impl AuthzLayer {
         }
     }
 
-    pub(super) fn revocable(self, access: Access, body: Body) -> Body {
+    pub(crate) fn revocable(self, access: Access, body: Body) -> Body {
         Body::new(RevocableBody { body, ended: Some(self.wait_until_ended(access).boxed()) })
     }
 }

@@ -9,17 +9,17 @@ use flotilla_spec::AppName;
 use tokio::time::Instant;
 
 use crate::{
-    api::convert,
+    api::{context::NodeContext, convert},
     certificates,
     host::clock,
-    node::NodeContext,
     raft::replica::Replica,
-    security::teams::{self, Visibility},
+    security::teams::Visibility,
 };
 
 pub(crate) mod dump;
 mod ports;
 pub(crate) mod preflight;
+mod teams;
 
 use preflight::HostInfo;
 
@@ -51,7 +51,7 @@ pub(crate) async fn collect(
     visibility: Visibility,
     request: v1::SurveyRequest,
 ) -> v1::NodeSurvey {
-    let replica = shared.replica.borrow().clone();
+    let replica = shared.replica().ok();
     let fleet = shared.fleet().unwrap_or_default();
     let me = replica.as_ref().map(|replica| replica.me());
     let leader = replica.as_ref().and_then(|replica| replica.leader());

@@ -23,14 +23,15 @@ use tonic::transport::server::Connected;
 use tracing::debug;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use super::{
-    authz::AuthzLayer,
+use super::authz::AuthzLayer;
+use crate::security::{
+    Credentials,
     caller::{ClientCredentials, ConnectionInfo},
     identity::{Identity, digest},
     not_after_secs,
     origin::Origin,
     preauth_limits::{Permit, UNAUTHENTICATED_TIMEOUT},
-    verify::MemberVerifier,
+    verify::ChainVerifier,
 };
 
 /// The content type of the record that starts a TLS handshake (RFC 8446 §5.1). Plaintext HTTP/2 starts with the `P` of
@@ -103,17 +104,18 @@ async fn handshake_and_authenticate(
     authz: AuthzLayer,
 ) -> Option<AcceptedStream> {
     let local = stream.local_addr().ok()?;
-    let mut conn = match timeout(HANDSHAKE_TIMEOUT, handshake(stream, remote)).await {
-        Ok(Ok(conn)) => conn,
-        Ok(Err(err)) => {
-            debug!(%remote, error = %err, "connection failed during the handshake");
-            return None;
-        }
-        Err(_) => {
-            debug!(%remote, "handshake timed out");
-            return None;
-        }
-    };
+    let mut conn =
+        match timeout(HANDSHAKE_TIMEOUT, handshake(stream, remote, &authz.shared.credentials)).await {
+            Ok(Ok(conn)) => conn,
+            Ok(Err(err)) => {
+                debug!(%remote, error = %err, "connection failed during the handshake");
+                return None;
+            }
+            Err(_) => {
+                debug!(%remote, "handshake timed out");
+                return None;
+            }
+        };
     // Not covered by the timeout, which limits the client: this lookup is slow only if the machine is busy.
     if !authz.is_authenticated(&conn.connection) {
         conn.connection.origin = Origin::of(local, remote).await;
@@ -131,7 +133,11 @@ async fn handshake_and_authenticate(
     })
 }
 
-async fn handshake(stream: TcpStream, remote: SocketAddr) -> io::Result<AcceptedStream> {
+async fn handshake(
+    stream: TcpStream,
+    remote: SocketAddr,
+    credentials: &Credentials,
+) -> io::Result<AcceptedStream> {
     // Without this a response, which consists of several frames, waits 40 ms for the peer's delayed ACK.
     stream.set_nodelay(true)?;
     let mut first = [0];
@@ -143,7 +149,8 @@ async fn handshake(stream: TcpStream, remote: SocketAddr) -> io::Result<Accepted
             ConnectionInfo { remote, credentials: ClientCredentials::Anonymous, origin: Origin::Unknown };
         return Ok(AcceptedStream { stream: Either::Left(stream), connection, preauth: None });
     }
-    let identity = super::identity()
+    let identity = credentials
+        .identity()
         .ok_or_else(|| io::Error::other("the client uses TLS, but this node has no certificate"))?;
     let stream = TlsAcceptor::from(identity.server.clone()).accept(stream).await?;
     let credentials = match stream.get_ref().1.peer_certificates().and_then(<[_]>::split_first) {
@@ -161,7 +168,7 @@ fn certificate_credentials(
 ) -> io::Result<ClientCredentials> {
     let (_, parsed) = X509Certificate::from_der(certificate).map_err(io::Error::other)?;
     let now = rustls::pki_types::UnixTime::now();
-    let verifier = MemberVerifier::new(&identity.certificates.authorities).map_err(io::Error::other)?;
+    let verifier = ChainVerifier::new(&identity.certificates.authorities).map_err(io::Error::other)?;
     Ok(ClientCredentials::Certificate {
         key: digest(parsed.public_key().raw),
         is_node: verifier.verify_chain(certificate, intermediates, now).is_ok(),

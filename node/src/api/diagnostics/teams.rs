@@ -2,8 +2,10 @@
 
 use flotilla_raft_store::Fleet;
 
-use super::{Visibility, violations};
-use crate::cluster::diagnostics::Finding;
+use crate::{
+    api::diagnostics::Finding,
+    security::teams::{Visibility, violations},
+};
 
 pub(crate) fn findings(fleet: &Fleet, visibility: &Visibility) -> Vec<Finding> {
     let violations =

@@ -7,7 +7,7 @@ use openraft::{
     raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse},
 };
 
-use super::{MalformedMessage, required};
+use crate::error::{MalformedMessage, required};
 
 pub(crate) fn vote_to_pb(vote: &Vote<NodeId>) -> v1::RaftVote {
     v1::RaftVote { term: vote.leader_id.term, node: vote.leader_id.node_id.0, committed: vote.committed }

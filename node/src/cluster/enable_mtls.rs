@@ -15,30 +15,27 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use super::{
-    bootstrap::{BootstrapResult, initial_trust},
-    ca::{self, Signer},
-    caller::Clocks,
-    data_key,
-    identity::digest,
-    join_tokens::internal_error,
-    node_key,
-    seal::DataKey,
-    tokens,
-    users::require_mtls,
-};
 use crate::{
     config::Config,
-    error::{ApiError, status},
+    error::{internal_error, status},
     host::clock,
-    raft::{peer, replica::Replica},
+    raft::replica::Replica,
+    security::{
+        bootstrap::{BootstrapResult, initial_trust},
+        ca::{self, Signer},
+        data_key,
+        identity::digest,
+        node_key,
+        seal::DataKey,
+        tokens::{self, require_mtls},
+    },
 };
 
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Handles the `Identify` RPC: returns this node's public keys.
 pub(crate) fn handle_identify(config: &Config) -> Result<v1::NodePublicKey, Status> {
-    super::public_keys(config).map_err(internal_error)
+    crate::security::public_keys(config).map_err(internal_error)
 }
 
 fn current_members(fleet: &Fleet) -> impl Iterator<Item = (NodeId, &Member)> {
@@ -115,13 +112,14 @@ pub(crate) async fn unreachable_over_tls(replica: &Replica) -> Result<Vec<String
         Some(trust) if !trust.is_open => return Ok(Vec::new()),
         Some(_) => {}
     }
-    let Some(identity) = super::identity() else {
+    let Some(identity) = replica.credentials.identity() else {
         return Ok(vec!["this node has not issued its certificate yet".to_owned()]);
     };
     let others = current_members(&fleet).filter(|(node, _)| *node != replica.me());
     let identity = &identity;
     let attempts = others.map(|(node, member)| async move {
-        let channel = peer::channel_with_tls(&member.cluster_address, Some(identity.client.clone()));
+        let channel =
+            replica.peers.connector.channel_with_tls(&member.cluster_address, Some(identity.client.clone()));
         let result = match channel {
             Ok(channel) => fetch_public_key(PeerClient::new(channel), replica, node).await.map(drop),
             Err(err) => Err(err.to_string()),
@@ -137,7 +135,7 @@ pub(crate) async fn lagging_members(replica: &Replica) -> Vec<String> {
     let deadline = Instant::now() + PEER_TIMEOUT;
     loop {
         let has_applied =
-            |node| replica.reports.last_report(node).is_some_and(|(_, report)| report.applied >= index);
+            |node| replica.liveness.last(node).is_some_and(|heartbeat| heartbeat.applied >= index);
         let fleet = replica.fleet();
         let others = current_members(&fleet).filter(|(node, _)| *node != replica.me() && !has_applied(*node));
         let waiting: Vec<_> = others
@@ -175,11 +173,11 @@ pub(crate) fn rotate(replica: &Replica, finish: bool) -> Result<Change, Status> 
     let trust = require_mtls(fleet.trust.as_deref())?;
     if finish {
         let keeps_tokens = fleet.supported_schema_version() >= SchemaVersion::V0_3
-            && tokens::any_pins_old_ca(trust, Clocks::read(replica));
+            && tokens::any_pins_old_ca(trust, replica.clocks());
         let change = if keeps_tokens { TrustChange::RetireAuthority } else { TrustChange::DropAuthorities };
         return Ok(Change::Trust(change));
     }
-    let identity = super::identity().ok_or(ApiError::Starting)?;
+    let identity = replica.credentials.require_identity()?;
     let build = || {
         let data_key = data_key(&fleet, &identity)?;
         let signer = Signer::of(trust, &data_key)?;

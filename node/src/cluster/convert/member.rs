@@ -1,12 +1,9 @@
 //! Converts member records from and to the messages that nodes exchange.
 
 use flotilla_api::v1;
-use flotilla_raft_store::{Availability, Member, NodeId};
+use flotilla_raft_store::{Availability, Member};
 
-use super::{MalformedMessage, required};
-
-/// Recipient id of a message that is meant for whichever node listens at an address.
-pub(crate) const ANY_NODE: NodeId = NodeId(0);
+use crate::error::{MalformedMessage, required};
 
 pub(crate) fn member_to_pb(member: &Member) -> v1::MemberSpec {
     v1::MemberSpec {
@@ -44,6 +41,6 @@ pub(crate) fn member(member: Option<v1::MemberSpec>) -> Result<Member, Malformed
     })
 }
 
-pub(super) fn port(port: u32) -> Result<u16, MalformedMessage> {
+pub(crate) fn port(port: u32) -> Result<u16, MalformedMessage> {
     u16::try_from(port).map_err(|_| MalformedMessage(format!("{port} is not a port")))
 }

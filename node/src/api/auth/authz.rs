@@ -18,20 +18,22 @@ use tower::{Layer, Service};
 use tracing::info;
 
 use super::{
-    Origin,
     access::{Access, Credential},
-    audit_denied::{audit_denial, describe_change},
-    caller::{AuthError, Caller, ClientCredentials, Clocks, ConnectionInfo, Principal, authenticate},
-    http_auth::AuthenticatedCaller,
-    identity::digest,
-    preauth_limits::RateLimiter,
-    roles::{self, DenyReason, Permission},
-    tokens,
+    audit::{audit_denial, describe_change},
+    http::AuthenticatedCaller,
 };
 use crate::{
+    api::context::NodeContext,
     error::{ApiError, status},
     host::clock,
-    node::NodeContext,
+    security::{
+        Origin,
+        caller::{AuthError, Caller, ClientCredentials, Clocks, ConnectionInfo, Principal, authenticate},
+        identity::digest,
+        preauth_limits::RateLimiter,
+        roles::{self, DenyReason, Permission},
+        tokens,
+    },
     telemetry::metrics,
 };
 
@@ -109,7 +111,7 @@ fn response_hook<E>(call: Option<(Method, AuthzLayer, Access)>) -> ResponseHook<
 
 impl AuthzLayer {
     /// Whether the caller on this connection may do more than join or get a certificate.
-    pub(super) fn is_trusted(&self, connection: &ConnectionInfo) -> bool {
+    pub(crate) fn is_trusted(&self, connection: &ConnectionInfo) -> bool {
         match self.authenticate_peer(connection) {
             Caller::Anyone
             | Caller::Machine(_)
@@ -121,12 +123,12 @@ impl AuthzLayer {
     }
 
     /// Whether the certificate of a connection identifies a node or a user.
-    pub(super) fn is_authenticated(&self, connection: &ConnectionInfo) -> bool {
+    pub(crate) fn is_authenticated(&self, connection: &ConnectionInfo) -> bool {
         !matches!(self.authenticate_peer(connection), Caller::Anyone | Caller::Nobody(_))
     }
 
     /// Authenticates the peer of a connection against this node's current cluster state.
-    pub(super) fn authenticate_peer(&self, connection: &ConnectionInfo) -> Caller {
+    pub(crate) fn authenticate_peer(&self, connection: &ConnectionInfo) -> Caller {
         let fleet = self.shared.fleet();
         let caller = authenticate(connection, self.shared.is_secured(), fleet.as_deref(), self.now());
         if !matches!(caller, Caller::Left(_) | Caller::Returning(_)) {
@@ -138,8 +140,9 @@ impl AuthzLayer {
             .map_or(caller, |fleet| authenticate(connection, true, Some(&fleet), self.now()))
     }
 
-    pub(super) fn now(&self) -> Clocks {
-        let fleet = self.shared.replica.borrow().as_ref().map_or_else(clock::now, |replica| replica.now());
+    pub(crate) fn now(&self) -> Clocks {
+        let fleet =
+            self.shared.membership.replica.borrow().as_ref().map_or_else(clock::now, |replica| replica.now());
         Clocks { wall: clock::now(), fleet }
     }
 
@@ -190,7 +193,7 @@ impl AuthzLayer {
         Ok(AuthenticatedCaller(principal, access))
     }
 
-    pub(super) fn authorize(
+    pub(crate) fn authorize(
         &self,
         principal: &Principal,
         call: &str,
@@ -207,9 +210,11 @@ impl AuthzLayer {
         let fleet = self.shared.fleet();
         let cluster = fleet.map_or_else(String::new, |fleet| format!(" {}", fleet.cluster.name));
         let error = denial_status(&cluster, denied);
-        if let (DenyReason::Role { .. } | DenyReason::ConfinedToTeam, Some(change), Some(replica)) =
-            (denied, Method::from_path(call).and_then(describe_change), self.shared.replica.borrow().as_ref())
-        {
+        if let (DenyReason::Role { .. } | DenyReason::ConfinedToTeam, Some(change), Some(replica)) = (
+            denied,
+            Method::from_path(call).and_then(describe_change),
+            self.shared.membership.replica.borrow().as_ref(),
+        ) {
             audit_denial(replica, principal, change, error.message().to_owned());
         }
         Err(Box::new(error))

@@ -9,20 +9,20 @@ use flotilla_raft_store::{
 };
 use tonic::Status;
 
-use super::{
-    add_duration,
-    ca::{CertSubject, PublicKey, Signer},
-    caller::{Caller, Clocks, Principal},
-    data_key,
-    identity::digest,
-    node_key, tokens,
-    users::verify_token,
-};
 use crate::{
     cluster::rejoin,
-    error::{ApiError, rejected, status},
+    error::{ApiError, internal_error, rejected, status},
     host::clock,
     raft::replica::Replica,
+    security::{
+        add_duration,
+        ca::{CertSubject, PublicKey, Signer},
+        caller::{Caller, Principal},
+        data_key,
+        identity::digest,
+        node_key,
+        tokens::{self, verify_token},
+    },
 };
 
 /// How long a node that has removed itself may rejoin under a new id.
@@ -77,7 +77,9 @@ pub(crate) async fn prepare_admission(
         None if fleet.member_of(&digest(&public_key)).is_some() => None,
         Some(_) | None => find_invitation(replica, &fleet, trust, (&member, secret), principal).await?,
     };
-    let key = super::identity()
+    let key = replica
+        .credentials
+        .identity()
         .ok_or_else(|| ApiError::Starting.into())
         .and_then(|identity| data_key(&fleet, &identity).map_err(internal_error))
         .and_then(|data_key| {
@@ -127,13 +129,13 @@ async fn find_invitation(
         |invitee: &Invitee, hash: &KeyDigest| matches!(invitee, Invitee::Secret(secret) if secret == hash);
     // A node that rejoins after a recovery may still be configured with a token that was used up long ago.
     let token_error = match (!secret.is_empty())
-        .then(|| verify_token(trust, (secret, principal.from), Clocks::read(replica), matches_secret))
+        .then(|| verify_token(trust, (secret, principal.from), replica.clocks(), matches_secret))
     {
         Some(Ok(name)) => return Ok(Some(name)),
         Some(Err(status)) if fleet.expected_member(&member.name).is_none() => return Err(status),
         result => result.and_then(Result::err),
     };
-    for (name, invitation) in tokens::valid_invitations(trust, Clocks::read(replica)) {
+    for (name, invitation) in tokens::valid_invitations(trust, replica.clocks()) {
         let is_match = match &invitation.guest {
             Invitee::Key(key) => principal.key == Some(*key),
             Invitee::Hosts(hosts) => matches_any_host(principal.from, hosts).await,
@@ -185,7 +187,7 @@ impl Admission {
             ..v1::AdmitReply::default()
         };
         if let (Some(trust), Some(key)) = (&fleet.trust, &self.key) {
-            let identity = super::identity().ok_or(ApiError::Starting)?;
+            let identity = replica.credentials.require_identity()?;
             let sign = || {
                 let signer = Signer::of(trust, &data_key(&fleet, &identity)?)?;
                 signer.sign(CertSubject::Node(&fleet.node_name(node)), key, clock::now())
@@ -229,17 +231,11 @@ pub(crate) async fn invite_hosts(
         Some(_) | None => hosts,
     };
     let uses = u32::try_from(hosts.len()).unwrap_or(u32::MAX);
-    let invitation =
-        tokens::new_invitation(Invitee::Hosts(hosts), (uses, ttl), &by, None, Clocks::read(replica));
+    let invitation = tokens::new_invitation(Invitee::Hosts(hosts), (uses, ttl), &by, None, replica.clocks());
     invite(replica, format!("hosts-{:08x}", rand::random::<u32>()), invitation).await
 }
 
 async fn invite(replica: &Replica, name: String, invitation: Invitation) -> Result<(), Status> {
     let result = replica.propose(None, Change::Trust(TrustChange::Invite { name, invitation })).await?;
     result.map(drop).map_err(|rejection| rejected(&rejection))
-}
-
-#[allow(clippy::needless_pass_by_value, reason = "it is passed to map_err")]
-pub(super) fn internal_error(err: anyhow::Error) -> Status {
-    Status::internal(format!("{err:#}"))
 }

@@ -3,18 +3,21 @@
 use flotilla_api::v1::{DumpFile, NodeDump};
 use flotilla_spec::scrub;
 
-use crate::{node::NodeContext, telemetry::logging};
+use crate::{
+    api::{context::NodeContext, scrape::scrape},
+    telemetry::logging,
+};
 
 /// Maximum size of one file, in bytes. A longer file is truncated at the start, because the latest lines matter most.
 const FILE_BYTES_MAX: usize = 8 << 20;
 
 pub(crate) fn collect(shared: &NodeContext) -> NodeDump {
-    let replica = shared.replica.borrow().clone();
+    let replica = shared.replica().ok();
     let raft = replica.as_ref().map(|replica| format!("{:#?}\n", replica.raft.metrics().borrow().clone()));
     let texts = [
         ("settings.txt", format!("{:#?}\n", shared.config)),
         ("log.txt", logging::recent()),
-        ("metrics.txt", shared.exporter.render(shared)),
+        ("metrics.txt", scrape(shared).render()),
         ("generations.txt", format!("{:#?}\n", shared.proxy.status())),
         ("raft.txt", raft.unwrap_or_default()),
     ];

@@ -6,12 +6,15 @@ use flotilla_api::{Method, v1};
 use flotilla_raft_store::{Change, Role, TrustChange};
 use tracing::warn;
 
-use super::{
-    caller::Principal,
-    preauth_limits::RateLimiter,
-    roles::{self, Permission},
+use crate::{
+    error::ApiError,
+    raft::replica::Replica,
+    security::{
+        caller::Principal,
+        preauth_limits::RateLimiter,
+        roles::{self, Permission},
+    },
 };
-use crate::{error::ApiError, raft::replica::Replica};
 
 /// Limits the audit entries per second and client address, because each one costs a Raft log entry.
 static AUDIT_LIMITER: RateLimiter = RateLimiter::new(2);
@@ -64,7 +67,7 @@ pub(crate) async fn append(
 }
 
 /// Describes the change that a method makes, such as `apply apps`; `None` for a read-only method. Performs no I/O.
-pub(super) fn describe_change(method: Method) -> Option<String> {
+pub(crate) fn describe_change(method: Method) -> Option<String> {
     let changes = match roles::permission_for(method) {
         Permission::Role(role) => role > Role::Viewer && !matches!(method, Method::ClusterWatchAudit),
         Permission::Public | Permission::Member | Permission::MemberOrFormer => false,

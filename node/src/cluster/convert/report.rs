@@ -7,17 +7,20 @@ use flotilla_proxy::GenerationStats;
 use flotilla_raft_store::GenerationId;
 use flotilla_spec::AppName;
 
-use super::{MalformedMessage, member::port};
+use super::member::port;
 use crate::{
-    cluster::reports::{GenerationReports, Report},
-    coordinator::observed::{
-        AppLoad, Baseline, GenerationReport, Generations, NodeLoad, ProbeKind, ProbeReport, ProbeState,
-        Readiness, Resolution, TargetReport,
+    cluster::{
+        observed::{
+            AppLoad, Baseline, GenerationReport, Generations, NodeLoad, ProbeKind, ProbeReport, ProbeState,
+            Readiness, Resolution, TargetReport,
+        },
+        reports::{GenerationReports, Report},
     },
+    error::MalformedMessage,
     raft::disk::DiskStatus,
 };
 
-pub(super) fn load_to_pb(load: &NodeLoad) -> v1::NodeLoad {
+pub(crate) fn load_to_pb(load: &NodeLoad) -> v1::NodeLoad {
     let apps = load.apps.iter().map(|(app, load)| v1::AppLoad {
         app: app.to_string(),
         connections: load.connections,
@@ -31,7 +34,7 @@ pub(super) fn load_to_pb(load: &NodeLoad) -> v1::NodeLoad {
     }
 }
 
-pub(super) fn load(load: v1::NodeLoad) -> Result<NodeLoad, MalformedMessage> {
+pub(crate) fn load(load: v1::NodeLoad) -> Result<NodeLoad, MalformedMessage> {
     let apps = load.apps.into_iter().map(|app_load| {
         let app = AppName::parse(&app_load.app).map_err(|err| MalformedMessage(err.to_string()))?;
         let v1::AppLoad { connections, begun_per_second: requests_per_second, .. } = app_load;
@@ -165,7 +168,7 @@ pub(crate) fn report(report: v1::NodeReport) -> Result<Report, MalformedMessage>
     })
 }
 
-pub(super) fn generation_stats_to_pb(
+pub(crate) fn generation_stats_to_pb(
     report: &Report,
     key: &(AppName, GenerationId),
     counters: &GenerationStats,
@@ -187,7 +190,7 @@ pub(super) fn generation_stats_to_pb(
 }
 
 /// Parses a generation's counters and baseline. Older versions send neither the rejected connections nor the baseline.
-pub(super) fn generation_stats(
+pub(crate) fn generation_stats(
     counters: v1::GenerationTally,
 ) -> Result<((AppName, GenerationId), GenerationStats, Baseline), MalformedMessage> {
     let app = AppName::parse(&counters.app).map_err(|err| MalformedMessage(err.to_string()))?;
@@ -205,7 +208,7 @@ pub(super) fn generation_stats(
     Ok(((app, GenerationId(counters.generation)), stats, baseline))
 }
 
-pub(super) fn readiness_to_pb(readiness: Readiness) -> v1::generation_report::Readiness {
+pub(crate) fn readiness_to_pb(readiness: Readiness) -> v1::generation_report::Readiness {
     use v1::generation_report::Readiness as Pb;
     match readiness {
         Readiness::Preparing => Pb::Preparing,
@@ -217,7 +220,7 @@ pub(super) fn readiness_to_pb(readiness: Readiness) -> v1::generation_report::Re
     }
 }
 
-pub(super) fn readiness(readiness: i32) -> Result<Readiness, MalformedMessage> {
+pub(crate) fn readiness(readiness: i32) -> Result<Readiness, MalformedMessage> {
     use v1::generation_report::Readiness as Pb;
     match Pb::try_from(readiness) {
         Ok(Pb::Preparing) => Ok(Readiness::Preparing),
@@ -230,7 +233,7 @@ pub(super) fn readiness(readiness: i32) -> Result<Readiness, MalformedMessage> {
     }
 }
 
-pub(super) fn target_to_pb(target: &TargetReport) -> v1::TargetReport {
+pub(crate) fn target_to_pb(target: &TargetReport) -> v1::TargetReport {
     use v1::target_report::Resolution as Pb;
     let resolution = match target.resolution {
         Resolution::Pending => Pb::Pending,
@@ -247,7 +250,7 @@ pub(super) fn target_to_pb(target: &TargetReport) -> v1::TargetReport {
     }
 }
 
-pub(super) fn target(target: v1::TargetReport) -> Result<TargetReport, MalformedMessage> {
+pub(crate) fn target(target: v1::TargetReport) -> Result<TargetReport, MalformedMessage> {
     use v1::target_report::Resolution as Pb;
     let resolution = match Pb::try_from(target.resolution) {
         Ok(Pb::Pending) => Resolution::Pending,
@@ -267,7 +270,7 @@ pub(super) fn target(target: v1::TargetReport) -> Result<TargetReport, Malformed
     })
 }
 
-pub(super) fn probe_to_pb(probe: &ProbeReport) -> v1::ProbeStatus {
+pub(crate) fn probe_to_pb(probe: &ProbeReport) -> v1::ProbeStatus {
     v1::ProbeStatus {
         name: probe.name.clone(),
         kind: match probe.kind {
@@ -285,7 +288,7 @@ pub(super) fn probe_to_pb(probe: &ProbeReport) -> v1::ProbeStatus {
     }
 }
 
-pub(super) fn probe(probe: v1::ProbeStatus) -> Result<ProbeReport, MalformedMessage> {
+pub(crate) fn probe(probe: v1::ProbeStatus) -> Result<ProbeReport, MalformedMessage> {
     Ok(ProbeReport {
         kind: match probe.kind.as_str() {
             "readiness" => ProbeKind::Readiness,

@@ -1,33 +1,26 @@
 //! The users and tokens of a secured cluster: issuing and verifying tokens, and exchanging them for client certificates.
 
-use std::{
-    net::{IpAddr, Ipv4Addr},
-    time::Duration,
-};
+use std::{net::Ipv4Addr, time::Duration};
 
 use flotilla_api::{Token, v1};
-use flotilla_raft_store::{Change, Invitation, Invitee, KeyDigest, Role, Trust, TrustChange};
+use flotilla_raft_store::{Change, Invitation, Invitee, KeyDigest, Role, TrustChange};
 use tonic::Status;
 
-use super::{
-    ca::{CertSubject, PublicKey, Signer},
-    caller::{Caller, Clocks, Principal},
-    data_key,
-    identity::digest,
-    join_tokens::internal_error,
-    preauth_limits::RateLimiter,
-    tokens::{self, IssuerNote},
-};
 use crate::{
-    error::{ApiError, status},
+    error::{internal_error, status},
     host::clock,
     raft::replica::Replica,
+    security::{
+        ca::{CertSubject, PublicKey, Signer},
+        caller::{Caller, Principal},
+        data_key,
+        identity::digest,
+        tokens::{self, IssuerNote, require_mtls, verify_token},
+    },
 };
 
 /// Maximum lifetime of a token. A request for a longer one is rejected.
 const TOKEN_TTL_MAX: Duration = Duration::from_secs(3_653 * 24 * 3600);
-/// Limits the invalid tokens per second and address. Above the limit, invalid tokens get a rate limit error.
-static BAD_TOKEN_LIMITER: RateLimiter = RateLimiter::new(10);
 
 /// A new token, and the change that adds its invitation to the fleet.
 pub(crate) struct IssuedToken {
@@ -58,21 +51,10 @@ pub(crate) fn issue_token(
     let by = principal.map_or_else(String::new, ToString::to_string);
     let name = format!("token-{:08x}", rand::random::<u32>());
     let invitation =
-        tokens::new_invitation(invitee, (uses, ttl), &by, Some(&ca.certificate), Clocks::read(replica));
+        tokens::new_invitation(invitee, (uses, ttl), &by, Some(&ca.certificate), replica.clocks());
     Ok(IssuedToken {
         token: token.to_string(),
         change: Change::Trust(TrustChange::Invite { name, invitation }),
-    })
-}
-
-pub(super) fn require_mtls(trust: Option<&Trust>) -> Result<&Trust, Status> {
-    trust.filter(|trust| !trust.is_open).ok_or_else(|| {
-        status(
-            tonic::Code::FailedPrecondition,
-            "this cluster is insecure (no mTLS): it does not authenticate callers, so it has no users, tokens or secrets",
-            "E0608",
-            "`flotilla cluster status` shows whether a cluster is secured",
-        )
     })
 }
 
@@ -123,9 +105,9 @@ pub(crate) fn list_users(replica: &Replica) -> Result<Vec<v1::User>, Status> {
 pub(crate) fn list_tokens(replica: &Replica) -> Result<Vec<v1::Invitation>, Status> {
     let fleet = replica.fleet();
     let trust = require_mtls(fleet.trust.as_deref())?;
-    let invitation = tokens::valid_invitations(trust, Clocks::read(replica));
+    let invitation = tokens::valid_invitations(trust, replica.clocks());
     let mut pins: Vec<_> = trust.authorities.iter().map(|ca| Token::pin_of(&ca.certificate.0)).collect();
-    pins.extend(super::identity().ok_or(ApiError::Starting)?.verifying_pins());
+    pins.extend(replica.credentials.require_identity()?.verifying_pins());
     let is_stale = |token: &Invitation| {
         IssuerNote::of(token).pin.is_some_and(|pin| pins.iter().all(|valid_pin| valid_pin != pin))
     };
@@ -149,37 +131,6 @@ pub(crate) fn list_tokens(replica: &Replica) -> Result<Vec<v1::Invitation>, Stat
         by: IssuerNote::of(invitation).issuer.to_owned(),
     };
     Ok(invitation.map(to_pb).collect())
-}
-
-/// Finds the name of the valid invitation that a token's secret belongs to. Only invalid secrets are rate limited: many
-/// clients may share the address of a proxy, and 128 random bits cannot be guessed.
-pub(super) fn verify_token(
-    trust: &Trust,
-    (secret, from): (&[u8], IpAddr),
-    now: Clocks,
-    matches_secret: impl Fn(&Invitee, &KeyDigest) -> bool,
-) -> Result<String, Status> {
-    let hash = digest(secret);
-    let mut matching =
-        trust.invitations.iter().filter(|(_, invitation)| matches_secret(&invitation.guest, &hash));
-    if let Some((name, _)) = matching.find(|(_, invitation)| tokens::is_valid(invitation, now)) {
-        return Ok(name.clone());
-    }
-    if BAD_TOKEN_LIMITER.is_exhausted(from) {
-        return Err(status(
-            tonic::Code::Unavailable,
-            &format!("too many invalid tokens from {from}"),
-            "E0610",
-            "try again in a second",
-        ));
-    }
-    BAD_TOKEN_LIMITER.record(from);
-    Err(status(
-        tonic::Code::PermissionDenied,
-        "the token has expired, was used or was revoked; a cluster admin can issue a new one",
-        "E0610",
-        "run `flotilla cluster token create` for a node, or `flotilla cluster user add` for a user",
-    ))
 }
 
 /// A verified request for a user certificate, and the change that must be committed before it is issued.
@@ -207,7 +158,7 @@ pub(crate) fn enrol(
     }
     let matches_secret = |invitee: &Invitee, hash: &KeyDigest| matches!(invitee, Invitee::User { secret, .. } if secret == hash);
     let from = principal.map_or(Ipv4Addr::UNSPECIFIED.into(), |principal| principal.from);
-    let invitation = verify_token(trust, (&request.secret, from), Clocks::read(replica), matches_secret)?;
+    let invitation = verify_token(trust, (&request.secret, from), replica.clocks(), matches_secret)?;
     let Invitee::User { name: user, .. } = trust.invitations[&invitation].guest.clone() else {
         return Err(Status::internal("the invitation is not for a user"));
     };
@@ -219,7 +170,7 @@ impl Enrolment {
     pub(crate) fn reply(self, replica: &Replica) -> Result<v1::EnrolReply, Status> {
         let fleet = replica.fleet();
         let trust = require_mtls(fleet.trust.as_deref())?;
-        let identity = super::identity().ok_or(ApiError::Starting)?;
+        let identity = replica.credentials.require_identity()?;
         let sign = || {
             let signer = Signer::of(trust, &data_key(&fleet, &identity)?)?;
             signer.sign(CertSubject::User(&self.user), &self.key, clock::now())

@@ -12,11 +12,14 @@ use tokio::sync::OnceCell;
 use tonic::Status;
 
 use super::{
-    AuthzLayer, Origin,
+    AuthzLayer,
     access::{Access, Credential},
+};
+use crate::security::{
+    Origin,
     caller::{AuthError, Caller, Clocks, Principal, is_privileged},
     roles,
-    users::{require_mtls, verify_token},
+    tokens::{require_mtls, verify_token},
 };
 
 /// The user name, as shown in the audit log, of callers who have read access only because `[admin] public` is set.

@@ -1,0 +1,14 @@
+//! Authenticates the callers of the gRPC and HTTP APIs, and enforces the roles that `security` defines.
+
+mod accept;
+mod access;
+mod audit;
+mod authz;
+mod http;
+
+pub(crate) use accept::incoming;
+pub(crate) use audit::{append as append_denial, audit_denial};
+#[cfg(any(test, fuzzing))]
+pub(crate) use authz::fuzz_caller_header;
+pub(crate) use authz::{AuthzLayer, AuthzService, check_rate_limit, propagate_caller};
+pub(crate) use http::{AuthenticatedCaller, HttpAuthRequest};

@@ -1,0 +1,176 @@
+//! The handles to a node's components through which the APIs serve requests.
+
+use std::{
+    ops::Deref,
+    sync::{Arc, atomic::Ordering},
+};
+
+use anyhow::Context as _;
+use flotilla_proxy::Proxy;
+use flotilla_raft_store::{Fleet, GenerationId, LastKnownGood};
+use flotilla_spec::AppName;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    agent::last_known_good::ServingState,
+    balancer::{
+        Balancers,
+        app_health::{AppHealthMap, evaluate_app_health},
+    },
+    cluster::{duplicate_identity::DuplicateDetector, handle::MembershipHandle, reports::Reports},
+    config::Config,
+    coordinator::CoordinatorStatus,
+    error::ApiError,
+    raft::replica::Replica,
+    security::{Credentials, DecryptedSecrets},
+    telemetry::{
+        metrics::{Exporter, TrackedRollouts},
+        traffic_history::{StatsByGeneration, TrafficHistory},
+    },
+};
+
+/// A shared handle to the node's [`Components`].
+///
+/// The trait object hides their types. Otherwise the compiler proves `Send` for the whole data plane again in every gRPC
+/// method, which makes checking this crate five times slower.
+#[derive(Clone)]
+pub(crate) struct NodeContext(Arc<dyn AsRef<Components> + Send + Sync>);
+
+/// The components that exist as long as the process.
+#[derive(Clone)]
+pub(crate) struct Components {
+    pub(crate) config: Arc<Config>,
+    pub(crate) proxy: Proxy,
+    pub(crate) credentials: Arc<Credentials>,
+    pub(crate) secrets: Arc<DecryptedSecrets>,
+    pub(crate) membership: MembershipHandle,
+    /// `None` until the node belongs to a cluster.
+    pub(crate) control_plane: watch::Receiver<Option<Arc<ControlPlane>>>,
+    /// The desired and the running state of this node; `None` until the agent has started.
+    pub(crate) serving: watch::Receiver<Option<ServingState>>,
+    /// Cancelled when shutdown begins. From then on the node is not ready.
+    pub(crate) stopping: CancellationToken,
+    /// Each app's traffic on this node in the last few minutes.
+    pub(crate) traffic: Arc<TrafficHistory>,
+    pub(crate) exporter: Exporter,
+}
+
+/// The components that exist while the node is a cluster member. They are replaced together when the store is reopened.
+pub(crate) struct ControlPlane {
+    pub(crate) replica: Arc<Replica>,
+    pub(crate) config: Arc<Config>,
+    pub(crate) reports: Arc<Reports>,
+    /// Detects two processes that report to this leader under the same node id.
+    pub(crate) duplicates: DuplicateDetector,
+    pub(crate) coordinator: Arc<CoordinatorStatus>,
+    pub(crate) balancers: Arc<Balancers>,
+    /// The apps for which this node exports rollout metrics.
+    pub(crate) tracked_rollouts: TrackedRollouts,
+}
+
+impl ControlPlane {
+    pub(crate) fn new(replica: Arc<Replica>, config: Arc<Config>) -> Self {
+        let reports = Arc::new(Reports::new(replica.liveness.clone()));
+        Self {
+            duplicates: DuplicateDetector::new(config.raft.heartbeat * 6),
+            coordinator: Arc::default(),
+            balancers: Arc::new(Balancers::new(replica.clone(), reports.clone(), &config)),
+            tracked_rollouts: TrackedRollouts::default(),
+            replica,
+            config,
+            reports,
+        }
+    }
+}
+
+impl Deref for NodeContext {
+    type Target = Components;
+
+    fn deref(&self) -> &Components {
+        (*self.0).as_ref()
+    }
+}
+
+impl NodeContext {
+    pub(crate) fn new(components: Components) -> Self {
+        Self(Arc::new(Box::new(components)))
+    }
+
+    pub(crate) fn control_plane(&self) -> Result<Arc<ControlPlane>, ApiError> {
+        let absent = || if self.was_member() { ApiError::Starting } else { ApiError::NoCluster };
+        self.control_plane.borrow().clone().ok_or_else(absent)
+    }
+
+    pub(crate) fn replica(&self) -> Result<Arc<Replica>, ApiError> {
+        Ok(self.control_plane()?.replica.clone())
+    }
+
+    /// Whether the node was a cluster member before it started.
+    pub(crate) fn was_member(&self) -> bool {
+        self.membership.was_member.load(Ordering::Relaxed)
+    }
+
+    /// The newest fleet state on this node. While the log is being replayed, that is the last known good state.
+    pub(crate) fn fleet(&self) -> Option<Arc<Fleet>> {
+        let applied = self.membership.replica.borrow().as_ref().map(|replica| replica.fleet());
+        let served = self.serving.borrow().as_ref().map(|serving| serving.desired.borrow().fleet.clone());
+        let is_behind = |applied: &Fleet, served: &Fleet| {
+            let is_other_cluster =
+                !applied.cluster.id.0.is_empty() && applied.cluster.id != served.cluster.id;
+            applied.index < served.index && !is_other_cluster
+        };
+        match (applied, served) {
+            (Some(applied), Some(served)) if is_behind(&applied, &served) => Some(served),
+            (applied, served) => applied.or(served),
+        }
+    }
+
+    /// The applied fleet state if the node has rejoined but still serves the state of its former id, whose history may
+    /// differ.
+    pub(crate) fn fleet_after_rejoin(&self) -> Option<Arc<Fleet>> {
+        let replica = self.membership.replica.borrow().clone()?;
+        let served = self.serving.borrow().as_ref()?.desired.borrow().identity.clone();
+        (served != replica.identity).then(|| replica.fleet())
+    }
+
+    /// Returns the current health of each app on this node.
+    pub(crate) fn app_health(&self, serving: &ServingState) -> AppHealthMap {
+        let LastKnownGood { identity, fleet } = serving.desired.borrow().clone();
+        evaluate_app_health(&fleet, identity.node, &self.proxy.status(), self.stopping.is_cancelled())
+    }
+
+    /// Whether this node requires callers to authenticate.
+    pub(crate) fn is_secured(&self) -> bool {
+        let fleet = self.fleet();
+        match fleet.as_ref().and_then(|fleet| fleet.trust.as_ref()) {
+            Some(trust) => !trust.is_open,
+            // The node has not opened its store yet, or is about to write the cluster's first command.
+            None => self.credentials.identity().is_some(),
+        }
+    }
+
+    /// The counters of the running generations that have had requests.
+    pub(crate) fn generation_stats(&self) -> StatsByGeneration {
+        let Some(serving) = self.serving.borrow().clone() else { return StatsByGeneration::new() };
+        let running = serving.running.borrow().clone();
+        let generations = running.generations().keys();
+        let stats = |key: &(AppName, GenerationId)| {
+            let stats = self.proxy.generation_stats(key.0.as_str(), key.1.0)?;
+            (stats.requests > 0).then(|| (key.clone(), stats))
+        };
+        generations.filter_map(stats).collect()
+    }
+
+    /// Waits until the agent has applied the state that this node, or its old process, served last.
+    pub(crate) async fn wait_until_caught_up(&self) -> anyhow::Result<()> {
+        if !self.was_member() {
+            return Ok(());
+        }
+        let serving = self.serving.clone().wait_for(Option::is_some).await?.clone();
+        let ServingState { desired, mut running } = serving.context("the agent has not started")?;
+        let target_index = desired.borrow().fleet.index.max(1);
+        running.wait_for(|running| running.applied >= target_index).await?;
+        Ok(())
+    }
+}

@@ -1,0 +1,80 @@
+//! The state that the balancer tasks of one member share.
+
+use std::sync::Arc;
+
+use flotilla_raft_store::NodeId;
+use flotilla_spec::AppName;
+use tokio::sync::watch;
+
+use super::{
+    app_health::AppHealthMap,
+    checks::AgentCheckClients,
+    desired::Services,
+    envoy::XdsSubscribers,
+    status::{BalancerStatuses, ObservedState},
+    sync::LocalSyncer,
+};
+use crate::{
+    cluster::{
+        observed::{self, BalancerDrainStatus, ObservedBalancer},
+        reports::Reports,
+    },
+    config::Config,
+    raft::replica::Replica,
+};
+
+pub(crate) struct Balancers {
+    pub(super) replica: Arc<Replica>,
+    pub(super) reports: Arc<Reports>,
+    /// Where the balancers route, for the rollout coordinator; empty unless this node is the leader.
+    pub(crate) observed: watch::Sender<Arc<Vec<ObservedBalancer>>>,
+    /// The status of each balancer, as shown to users.
+    pub(crate) statuses: BalancerStatuses,
+    /// The desired state of the balancers. Computed only on the leader, and only on demand.
+    pub(crate) services: watch::Sender<Arc<Services>>,
+    /// Syncs the balancers that are reached from this node.
+    pub(crate) local_syncer: LocalSyncer,
+    /// The xDS streams that this leader serves.
+    pub(super) xds_subscribers: XdsSubscribers,
+    /// The health of each app on this node, for balancers' health checks.
+    pub(crate) app_health: watch::Sender<Arc<AppHealthMap>>,
+    /// The balancers that poll this node's agent-check port.
+    pub(crate) agent_check_clients: AgentCheckClients,
+    /// True once this node is stopping and the leader has confirmed that no balancer sends it new sessions.
+    pub(crate) drained: watch::Sender<bool>,
+}
+
+impl Balancers {
+    pub(crate) fn new(replica: Arc<Replica>, reports: Arc<Reports>, config: &Config) -> Self {
+        Self {
+            replica,
+            reports,
+            observed: watch::Sender::default(),
+            statuses: BalancerStatuses::default(),
+            services: watch::Sender::default(),
+            local_syncer: LocalSyncer::new(config.nginx.clone()),
+            xds_subscribers: XdsSubscribers::default(),
+            app_health: watch::Sender::default(),
+            agent_check_clients: AgentCheckClients::default(),
+            drained: watch::Sender::default(),
+        }
+    }
+
+    /// Whether all balancers have stopped sending new sessions to the stopping `node`, for every app that it serves.
+    /// Always false on a follower. Balancers whose state cannot be observed are ignored.
+    pub(crate) fn have_drained(&self, node: NodeId) -> bool {
+        let balancers = self.statuses.observed(&self.replica.fleet());
+        let is_drained = |app: &AppName| match observed::drain_status(&balancers, node, app) {
+            BalancerDrainStatus::NoneConfigured | BalancerDrainStatus::Confirmed => true,
+            BalancerDrainStatus::Unknown | BalancerDrainStatus::StillRouting => false,
+        };
+        self.replica.leader_term().is_some() && self.reports.serving(node).iter().all(is_drained)
+    }
+
+    /// Whether `balancer` has a ready server for `app` on `port`.
+    pub(crate) fn routes_to(&self, balancer: &str, app: &AppName, port: u16) -> bool {
+        let servers = self.statuses.get(balancer).unwrap_or_default().servers;
+        let mut ready = servers.iter().filter(|server| server.observed == ObservedState::Ready);
+        ready.any(|server| server.app == *app && server.address.port() == port)
+    }
+}

@@ -1,0 +1,62 @@
+//! The handle with which tasks and API calls make this node a cluster member.
+
+use std::sync::{Arc, atomic::AtomicBool};
+
+use flotilla_raft_store::Identity;
+use tokio::sync::{mpsc, oneshot, watch};
+
+use super::bootstrap::BootstrapElection;
+use crate::{
+    config::Config,
+    error::ApiError,
+    raft::{consistency::Destination, peer::Connector, replica::Replica},
+    security::{BootstrapAdmin, BootstrapResult},
+};
+
+#[derive(Clone)]
+pub(crate) struct MembershipHandle {
+    pub(crate) config: Arc<Config>,
+    pub(crate) connector: Connector,
+    /// `None` until the node belongs to a cluster.
+    pub(crate) replica: watch::Receiver<Option<Arc<Replica>>>,
+    pub(crate) requests: mpsc::Sender<MembershipRequest>,
+    /// The election that decides which node creates the cluster, while there is none.
+    pub(crate) bootstrap: Arc<BootstrapElection>,
+    /// Whether the node was a cluster member before it started. If so, it counts as starting until it has a replica.
+    pub(crate) was_member: Arc<AtomicBool>,
+}
+
+/// A request to make this node a cluster member. The node's main loop handles one at a time.
+pub(crate) enum MembershipRequest {
+    /// Create a cluster. Without an `admin`, the cluster does not use mTLS.
+    Init {
+        name: String,
+        admin: Option<BootstrapAdmin>,
+        reply: oneshot::Sender<Result<(Identity, BootstrapResult), ApiError>>,
+    },
+    Join {
+        addresses: Vec<String>,
+        reply: oneshot::Sender<Result<Identity, ApiError>>,
+    },
+    /// Force a new cluster from this node's state, with this node as its only member.
+    Recover {
+        reply: oneshot::Sender<Result<Identity, ApiError>>,
+    },
+    /// Set the store aside, and join under a new id.
+    Rejoin {
+        destination: Destination,
+    },
+}
+
+impl MembershipHandle {
+    /// Sends a request to the node's main loop, which handles one at a time, and waits for the result.
+    pub(crate) async fn request<T>(
+        &self,
+        request: impl FnOnce(oneshot::Sender<Result<T, ApiError>>) -> MembershipRequest,
+    ) -> Result<T, ApiError> {
+        let (reply, response) = oneshot::channel();
+        let stopping = || ApiError::Stopping("it no longer accepts requests".to_owned());
+        self.requests.send(request(reply)).await.map_err(|_| stopping())?;
+        response.await.map_err(|_| stopping())?
+    }
+}

@@ -1,0 +1,92 @@
+//! What the leader knows about the liveness of the other members, from their periodic reports. This is soft state.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use flotilla_raft_store::NodeId;
+use tokio::{sync::watch, time::Instant};
+
+/// Heartbeats a node may miss before it counts as down.
+const MISSED_HEARTBEATS_MAX: u32 = 3;
+
+/// The part of a node's report that elections and membership changes depend on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Heartbeat {
+    pub(crate) received_at: Instant,
+    /// The log index that the node's agent has applied.
+    pub(crate) applied: u64,
+    pub(crate) is_stopping: bool,
+    pub(crate) is_disk_unwritable: bool,
+    pub(crate) is_disk_degraded: bool,
+}
+
+/// The last heartbeat of each member.
+pub(crate) struct Liveness {
+    /// How long a node may go without reporting before it counts as down.
+    pub(crate) timeout: Duration,
+    last: Mutex<BTreeMap<NodeId, Heartbeat>>,
+    changed: watch::Sender<()>,
+}
+
+impl Liveness {
+    pub(crate) fn new(heartbeat_interval: Duration) -> Self {
+        Self {
+            timeout: heartbeat_interval * MISSED_HEARTBEATS_MAX,
+            last: Mutex::default(),
+            changed: watch::Sender::new(()),
+        }
+    }
+
+    pub(crate) fn record(&self, node: NodeId, heartbeat: Heartbeat) {
+        let is_same = |previous: Heartbeat| {
+            heartbeat.received_at.duration_since(previous.received_at) <= self.timeout
+                && heartbeat == Heartbeat { received_at: heartbeat.received_at, ..previous }
+        };
+        let previous = self.lock().insert(node, heartbeat);
+        if !previous.is_some_and(is_same) {
+            self.changed.send_replace(());
+        }
+    }
+
+    /// Returns a receiver that is notified when a node becomes live again or its heartbeat has new content.
+    pub(crate) fn changes(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
+    }
+
+    /// The last heartbeat of `node`, however old it is.
+    pub(crate) fn last(&self, node: NodeId) -> Option<Heartbeat> {
+        self.lock().get(&node).copied()
+    }
+
+    /// The last heartbeat of `node`; `None` if the node is down.
+    pub(crate) fn current(&self, node: NodeId) -> Option<Heartbeat> {
+        self.last(node).filter(|heartbeat| heartbeat.received_at.elapsed() <= self.timeout)
+    }
+
+    pub(crate) fn is_live(&self, node: NodeId) -> bool {
+        self.current(node).is_some()
+    }
+
+    /// Whether `node` is live and its disk is writable.
+    pub(crate) fn is_healthy(&self, node: NodeId) -> bool {
+        self.current(node).is_some_and(|heartbeat| !heartbeat.is_disk_unwritable)
+    }
+
+    /// Time since the last report of a node; `None` if there was none.
+    pub(crate) fn since_last_report(&self, node: NodeId) -> Option<Duration> {
+        Some(self.last(node)?.received_at.elapsed())
+    }
+
+    /// Whether this node has been the leader long enough to have received a report from every live node, so that it may
+    /// declare the others down.
+    pub(crate) fn grace_period_elapsed(&self, leader_for: Duration) -> bool {
+        leader_for >= self.timeout
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Heartbeat>> {
+        self.last.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

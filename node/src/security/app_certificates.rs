@@ -1,0 +1,65 @@
+//! The hosts for which apps request certificates from the fleet, and the names under which it stores them. Teams are
+//! granted certificates by these. Performs no I/O.
+
+use flotilla_proxy::certificate::select::Kind;
+use flotilla_raft_store::{Fleet, Origin};
+use flotilla_spec::{AppName, AppSpec, Listen};
+
+/// Suffix for the name of an internal certificate whose host name is taken by another kind of certificate. It is not
+/// valid in the name of an import.
+pub(crate) const INTERNAL_SUFFIX: &str = "~internal";
+
+/// The host of a certificate that the fleet stores under this name.
+pub(crate) fn host_of_name(name: &str) -> &str {
+    name.strip_suffix(INTERNAL_SUFFIX).unwrap_or(name)
+}
+
+/// Returns the issuer of a listener's certificates, or `None` if the fleet does not issue them.
+pub(crate) fn origin_of(listen: &Listen) -> Option<Origin> {
+    let tls = listen.tls.as_ref()?;
+    match (tls.acme, tls.internal) {
+        (true, _) => Some(Origin::Ordered),
+        (false, true) => Some(Origin::Internal),
+        (false, false) => None,
+    }
+}
+
+/// Returns a listener's hosts as they appear in certificates: in lower case, without a trailing dot or IPv6 brackets.
+pub(crate) fn hosts_of(listen: &Listen) -> impl Iterator<Item = String> {
+    listen.hosts.iter().map(|host| host.trim_end_matches('.').trim_matches(['[', ']']).to_ascii_lowercase())
+}
+
+/// The name of an app in the client certificate that it presents to its targets.
+pub(crate) fn client_identity(app: &AppName) -> String {
+    format!("{app}.app.internal")
+}
+
+/// The hosts that the fleet gets certificates for: one group for each listener, and one for the app's identity.
+pub(crate) fn host_groups(spec: &AppSpec) -> impl Iterator<Item = (Vec<String>, Origin)> + '_ {
+    let listeners = spec
+        .listen
+        .iter()
+        .filter_map(|listen| origin_of(listen).map(|origin| (hosts_of(listen).collect(), origin)));
+    let has_identity = spec.upstream.tls.as_ref().is_some_and(|tls| tls.enabled && tls.internal);
+    listeners.chain(has_identity.then(|| (vec![client_identity(&spec.name)], Origin::Internal)))
+}
+
+pub(crate) fn required_hosts(spec: &AppSpec) -> impl Iterator<Item = (String, Origin)> + '_ {
+    host_groups(spec).flat_map(|(hosts, origin)| hosts.into_iter().map(move |host| (host, origin)))
+}
+
+pub(crate) fn kind_of(origin: Origin) -> Kind {
+    match origin {
+        Origin::Imported => Kind::Imported,
+        Origin::Ordered => Kind::Acme,
+        Origin::Internal => Kind::Internal,
+    }
+}
+
+/// The apps for which the fleet issues the certificate of this name.
+pub(crate) fn requested_by<'a>(fleet: &'a Fleet, name: &'a str) -> impl Iterator<Item = &'a AppName> {
+    let specs = fleet.apps.values().filter(|app| !app.deleted).flat_map(|app| fleet.specs_in_use(app));
+    specs
+        .filter(|spec| required_hosts(spec).any(|(host, _)| host == host_of_name(name)))
+        .map(|spec| &spec.name)
+}
