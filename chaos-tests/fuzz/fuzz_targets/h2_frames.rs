@@ -1,2 +1,2 @@
 #![no_main]
-libfuzzer_sys::fuzz_target!(|data: &[u8]| flotilla_proxy::fuzz::h2_frames(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| flotilla_http::fuzz::h2_frames(data));

@@ -8,13 +8,14 @@ use std::{
 };
 
 /// The workspace crates that each workspace crate may depend on.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 10] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 11] = [
     ("flotilla-panics-macros", &[]),
     ("flotilla-panics", &["flotilla-panics-macros"]),
     ("flotilla-spec", &[]),
     ("flotilla-api", &[]),
     ("flotilla-filter", &[]),
-    ("flotilla-proxy", &["flotilla-filter"]),
+    ("flotilla-http", &[]),
+    ("flotilla-proxy", &["flotilla-filter", "flotilla-http"]),
     ("flotilla-raft-store", &["flotilla-spec"]),
     ("flotilla-node", &["flotilla-spec", "flotilla-api", "flotilla-proxy", "flotilla-raft-store"]),
     ("flotilla-cli", &["flotilla-spec", "flotilla-api", "flotilla-node"]),

@@ -1,6 +1,4 @@
 //! Checks that the top-level modules of the two large crates import only their own layer and those below it.
-//!
-//! Each test also lists the upward imports that remain. That list may only shrink.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -11,30 +9,8 @@ const UNLAYERED: &str = "bench_support compat failpoints fuzz lib simulated";
 
 #[test]
 fn the_node_is_layered() {
-    check(
-        "node/src",
-        &[
-            "host",
-            "config",
-            "telemetry",
-            "error security",
-            "raft",
-            "cluster",
-            "agent balancer certificates coordinator",
-            "api",
-            "node standalone",
-        ],
-        &[
-            ("config", "agent balancer security telemetry"),
-            ("telemetry", "balancer certificates node raft"),
-            ("security", "agent certificates cluster node raft"),
-            ("raft", "api balancer cluster coordinator node"),
-            ("cluster", "api certificates coordinator node"),
-            ("agent", "api"),
-            ("balancer", "api node"),
-            ("api", "node"),
-        ],
-    );
+    let layers = "host config telemetry error security raft cluster certificates balancer agent coordinator api standalone node";
+    check("node/src", &layers.split(' ').collect::<Vec<_>>());
 }
 
 #[test]
@@ -42,37 +18,30 @@ fn the_proxy_is_layered() {
     check(
         "node/proxy/src",
         &[
-            "byte_set config secret",
-            "limit net runtime",
-            "certificate files group metrics",
-            "access_log acme_challenge tls upstream",
+            "secret",
+            "certificate files",
+            "config",
+            "runtime",
+            "net",
+            "limit",
+            "group",
+            "metrics",
+            "services",
+            "tls",
+            "quic",
+            "acme_challenge",
+            "access_log upstream",
             "generation http port tcp udp worker",
             "accept",
-            "control hot_restart proxy",
-        ],
-        &[
-            ("config", "certificate net"),
-            ("net", "accept"),
-            ("certificate", "tls"),
-            ("files", "http tls"),
-            ("metrics", "tls upstream"),
-            ("access_log", "generation http worker"),
-            ("acme_challenge", "http"),
-            ("tls", "generation port worker"),
-            ("upstream", "control generation http worker"),
-            ("generation", "accept control"),
-            ("http", "accept"),
-            ("port", "accept"),
-            ("tcp", "accept"),
-            ("udp", "accept"),
-            ("worker", "accept control"),
+            "event_loop",
+            "control hot_restart proxy shift",
         ],
     );
 }
 
-/// `layers` lists the modules of each layer, from the bottom up. `exceptions` lists the higher ones that a module imports.
+/// `layers` lists the modules of each layer, from the bottom up. The modules of one layer may import each other.
 #[track_caller]
-fn check(directory: &str, layers: &[&str], exceptions: &[(&str, &str)]) {
+fn check(directory: &str, layers: &[&str]) {
     let layer_of = |module: &str| layers.iter().position(|layer| layer.split(' ').any(|name| name == module));
     let directory = root().join(directory);
     let mut upward = BTreeSet::new();
@@ -86,16 +55,7 @@ fn check(directory: &str, layers: &[&str], exceptions: &[(&str, &str)]) {
         let higher = imported_modules(&text).into_iter().filter(|import| layer_of(import) > Some(layer));
         upward.extend(higher.map(|import| format!("{module} -> {import}")));
     }
-    let allowed: BTreeSet<_> = exceptions
-        .iter()
-        .flat_map(|(module, imports)| imports.split(' ').map(move |import| format!("{module} -> {import}")))
-        .collect();
-    let (added, removed): (Vec<_>, Vec<_>) =
-        (upward.difference(&allowed).collect(), allowed.difference(&upward).collect());
-    assert!(
-        added.is_empty() && removed.is_empty(),
-        "new upward imports: {added:?}; exceptions to remove: {removed:?}"
-    );
+    assert!(upward.is_empty(), "upward imports: {upward:?}");
 }
 
 fn is_test_code(path: &Path) -> bool {
@@ -103,10 +63,12 @@ fn is_test_code(path: &Path) -> bool {
     path.iter().any(|part| names.iter().any(|name| part == *name))
 }
 
-/// Returns the first segment of each path that starts with `crate::`, outside comments and the test module.
+/// Returns the first segment of each path that starts with `crate::`, outside comments and the test module. Public
+/// re-exports do not count: they keep a released path working.
 fn imported_modules(text: &str) -> BTreeSet<String> {
     let product = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
     let code: String = product.lines().map(str::trim).filter(|line| !line.starts_with("//")).collect();
+    let code = code.replace("pub use crate::", "");
     let first_segment = |path: &str| {
         path.trim_start().chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect::<String>()
     };

@@ -2,7 +2,6 @@
 //! header or the ClientHello, and TLS termination.
 
 pub(crate) mod client_hello;
-pub(crate) mod info;
 pub(crate) mod listener;
 pub(crate) mod listener_filters;
 pub(crate) mod quic;

@@ -25,7 +25,7 @@ mod builder;
 mod format;
 mod record;
 mod sink;
-mod trace;
+pub(crate) mod trace;
 pub(crate) mod writer;
 
 pub(crate) use attempts::AttemptLog;

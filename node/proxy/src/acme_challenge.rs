@@ -13,14 +13,13 @@ use std::{
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use flotilla_http::head::Head;
 use rustls::{
     ServerConfig,
     pki_types::{CertificateDer, PrivateKeyDer},
     server::ClientHello,
     sign::{CertifiedKey, SingleCertAndKey},
 };
-
-use crate::http::head::Head;
 
 /// The path prefix of http-01 challenge requests.
 const HTTP_01_PATH: &str = "/.well-known/acme-challenge/";
@@ -88,7 +87,7 @@ fn server_config(
     certificate: CertificateDer<'static>,
     key: PrivateKeyDer<'static>,
 ) -> Result<Arc<ServerConfig>, rustls::Error> {
-    let provider = crate::tls::provider();
+    let provider = crate::certificate::provider();
     // The key is not checked against the certificate, because rustls rejects its critical `acmeIdentifier` extension.
     let key = provider.key_provider.load_private_key(key)?;
     let certified = SingleCertAndKey::from(CertifiedKey::new(vec![certificate], key));

@@ -6,21 +6,20 @@ use std::{
     task::{Context, Waker},
 };
 
+use flotilla_http::{h1::Framing, head::Head};
 use http::Method;
 
 use crate::{
     config::{PoolConfig, RouteConfig, UpstreamProtocol},
     http::{
-        body::Framing,
-        head::Head,
         headers::{self, ClientInfo, RequestOptions, ResponseOptions},
         route::{PathForm, RouteRequest, Router},
-        upstream_conn::UpstreamConn,
     },
     metrics::{AppMetrics, Registry, TargetMetrics},
     upstream::{
         Endpoint, EndpointSet,
         balance::{Candidates, Strategies},
+        conn::UpstreamConn,
         conn_pool::{EndpointSettings, LocalEndpoint},
     },
 };

@@ -5,6 +5,7 @@ use std::{path::Path, sync::Arc, time::SystemTime};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use rustls::{
     ClientConfig,
+    crypto::CryptoProvider,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
 };
 use x509_parser::{
@@ -12,14 +13,12 @@ use x509_parser::{
     prelude::{FromDer as _, X509Certificate},
 };
 
-use crate::{
-    files::watch::strip_bom,
-    secret::Secret,
-    tls::{self, certificates, pem::Pem},
-};
+use crate::{certificate::pem::Pem, files::watch::strip_bom, secret::Secret};
 
 pub use crate::compat::certificate::*;
 
+pub(crate) mod chain;
+pub(crate) mod pem;
 pub mod select;
 pub mod store;
 
@@ -60,7 +59,7 @@ pub fn check(chain: Vec<u8>, key: Vec<u8>) -> Result<CertifiedPem, String> {
     let [chain, key] = [chain, key].map(|bytes| Secret::new(strip_bom(bytes)));
     let chain = Pem::parse(Path::new("the certificate"), &chain)?;
     let key = Pem::parse(Path::new("the key"), &key)?;
-    let certificates::ValidatedChain { chain, key } = certificates::check(&chain, &key)?;
+    let chain::ValidatedChain { chain, key } = chain::check(&chain, &key)?;
     let facts = chain.first().and_then(CertificateInfo::from_der).ok_or("failed to parse the certificate")?;
     Ok(CertifiedPem {
         chain: chain.iter().map(|link| pem("CERTIFICATE", link)).collect(),
@@ -79,11 +78,11 @@ pub fn client(roots: Option<Vec<u8>>) -> Result<Arc<ClientConfig>, String> {
     let roots = match roots {
         Some(roots) => {
             let roots = Secret::new(strip_bom(roots));
-            certificates::roots(&Pem::parse(Path::new("the CA file"), &roots)?)?
+            chain::roots(&Pem::parse(Path::new("the CA file"), &roots)?)?
         }
-        None => certificates::system_roots()?,
+        None => chain::system_roots()?,
     };
-    let config = ClientConfig::builder_with_provider(tls::provider()).with_safe_default_protocol_versions();
+    let config = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
     let config = config.map_err(|error| error.to_string())?.with_root_certificates(roots);
     Ok(Arc::new(config.with_no_client_auth()))
 }
@@ -99,7 +98,7 @@ impl CertificateInfo {
         let validity = certificate.validity();
         let usage = certificate.extended_key_usage().ok().flatten();
         Some(CertificateInfo {
-            hosts: certificates::hosts(&certificate).ok()?,
+            hosts: chain::hosts(&certificate).ok()?,
             issuer: certificate.issuer().to_string(),
             serial: hex::encode(certificate.raw_serial()),
             not_before: validity.not_before.timestamp(),
@@ -139,6 +138,11 @@ fn pem(label: &str, der: &[u8]) -> String {
         rest = after;
     }
     lines + "-----END " + label + "-----\n"
+}
+
+/// Returns the crypto provider for all TLS in this crate, regardless of the process-wide default.
+pub(crate) fn provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
 
 #[cfg(test)]

@@ -10,9 +10,9 @@ use std::{
 };
 
 use crate::{
-    AcmeChallenges, Endpoints, GenerationStats, InheritedPort, ProbeListener, ProbeListenerError, Proxy,
-    Weights,
+    AcmeChallenges, Endpoints, GenerationStats, InheritedPort, ProbeListener, ProbeListenerError, Weights,
     config::{Protocol, TransportProtocol},
+    proxy::Proxy,
     upstream::{EndpointSet, balance::Layout},
 };
 

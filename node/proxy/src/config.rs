@@ -12,13 +12,12 @@ mod limits;
 mod log;
 mod metrics_detail;
 mod pool;
-mod port;
+pub(crate) mod port;
 mod proxy;
 mod retry;
 mod route;
 mod trace;
 
-pub use crate::net::proxy_protocol::ProxyVersion;
 pub use access::{AccessConfig, BasicConfig, ForwardAuthConfig, GrpcAuthConfig, JwtAlgorithm, JwtConfig};
 pub use compression::{CompressionConfig, ContentCoding};
 pub use error_page::ErrorPageConfig;
@@ -32,8 +31,8 @@ pub use pool::{
     ResolveConfig, ResolveMode, TargetConfig, UpstreamProtocol, UpstreamTls,
 };
 pub use port::{
-    CertificateSource, ClientAuth, PortConfig, Protocol, ProxyProtocol, SocketOptions, TcpKeepalive,
-    TlsConfig, TlsVersion, TransportProtocol,
+    CertificateSource, ClientAuth, PortConfig, Protocol, ProxyProtocol, ProxyVersion, SocketOptions,
+    TcpKeepalive, TlsConfig, TlsVersion, TransportProtocol,
 };
 pub use proxy::{Http2Limits, NamesPolicy, ProxyConfig};
 pub use retry::{HedgeConfig, RetryConfig, RetryMethods, RetryOn};
@@ -75,7 +74,7 @@ pub struct AppConfig {
     pub metrics: MetricsDetail,
     /// Filters that requests pass through, in order, before the layers.
     pub filters: Vec<FilterConfig>,
-    /// Names of the [`crate::Layers`] that requests pass through, the outermost first.
+    /// Names of the [`crate::generation::layers::Layers`] that requests pass through, the outermost first.
     pub layers: Vec<String>,
 }
 

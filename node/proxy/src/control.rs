@@ -1,6 +1,6 @@
 //! The proxy's control state: which generations and ports exist, and when each may close.
 //!
-//! This is the state behind [`crate::Proxy`]. It changes only under the proxy's lock, and never across a wait. After
+//! This is the state behind [`crate::proxy::Proxy`]. It changes only under the proxy's lock, and never across a wait. After
 //! each change, [`ControlState::reconcile`] compares the actual with the desired state and takes the next steps, so no
 //! order of calls can leave an unneeded port open or close a needed one. It visits only the apps that have changed, so
 //! updating one app costs the same with 10,000 apps as with ten.
@@ -15,10 +15,6 @@ use std::{
 use tokio::time::Instant;
 
 use crate::{
-    accept::{
-        listener_filters::{AccessRules, ListenerFilters},
-        quic::DatagramRouter,
-    },
     certificate::store,
     config::{AppConfig, Limits, NamesPolicy, Protocol, TransportProtocol},
     generation::{
@@ -34,13 +30,18 @@ use crate::{
     },
     metrics,
     net::{port_key::PortKey, socket::PortSockets},
-    port::{HostClaim, HostClaims, ListenerState, PortBinding, SharedSettings},
+    port::{
+        HostClaim, HostClaims, ListenerState, PortBinding, SharedSettings, admit::AccessRules,
+        listener_filters::ListenerFilters,
+    },
+    quic::socket::DatagramRouter,
     tls::{Tls, upstream::UpstreamTransport},
-    upstream::{Weights, concurrency_limit::ConcurrencyLimits},
+    upstream::{Weights, concurrency_limit::ConcurrencyLimits, pool::RunningPool},
 };
 
 mod compile;
 mod drift;
+pub(crate) mod files;
 mod port_owners;
 mod probe_listener;
 mod status;
@@ -48,7 +49,7 @@ mod status;
 mod tests;
 
 pub use compile::Compiled;
-pub(crate) use compile::{AppResources, Compiler, RunningPool, check};
+pub(crate) use compile::{AppResources, Compiler, check};
 pub use drift::{Drift, DriftKind};
 use port_owners::{ClaimRank, OwnerStage, Port, PortStage, ServingClaims};
 pub use probe_listener::ProbeListenerError;
@@ -93,7 +94,7 @@ pub(crate) struct ControlState {
     weights: BTreeMap<Arc<str>, Arc<Weights>>,
     groups: Groups,
     last_id: u64,
-    /// See [`crate::Proxy::allow_mixed_port_settings`].
+    /// See [`crate::proxy::Proxy::allow_mixed_port_settings`].
     pub(crate) allows_mixed_port_settings: bool,
     pub(crate) source: SocketSource,
     pub(crate) handed_over: HandedOffPorts,

@@ -15,15 +15,13 @@ use std::{
 use crate::secret::Secret;
 
 pub(crate) mod disk;
-mod preflight;
-mod public_keys;
-mod validate;
 mod value;
 pub(crate) mod watch;
 
-pub(crate) use preflight::preflight;
-pub use public_keys::public_keys;
-pub use validate::{validate, validate_certificate};
+pub use crate::control::files::{
+    public_keys::public_keys,
+    validate::{validate, validate_certificate},
+};
 pub(crate) use value::SecretValue;
 
 /// The in-memory directories of this process, by path. Like the file system, they are shared by all its proxies.

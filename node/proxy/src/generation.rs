@@ -3,8 +3,8 @@
 pub(crate) mod filters;
 pub(crate) mod heavy_hitters;
 pub mod layers;
+mod log;
 pub(crate) mod session;
-pub(crate) mod shift;
 pub(crate) mod split;
 pub(crate) mod state;
 pub(crate) mod stats;

@@ -23,10 +23,11 @@ use std::{
 use socket2::Socket;
 
 use crate::{
-    ClientPolicy, Proxy,
-    accept::quic::{self, DatagramRouter},
     control::{ControlState, PrepareError},
     net::{port_key::PortKey, socket::PortSockets},
+    proxy::Proxy,
+    quic::{self, socket::DatagramRouter},
+    tls::client_auth::ClientPolicy,
 };
 
 /// The sockets of one TCP or UDP port, handed over in a hot restart. There is one for each worker of the old process.
@@ -78,7 +79,7 @@ impl Proxy {
         let (ports, channels) = self.state().hand_off_sockets()?;
         channels
             .into_iter()
-            .for_each(|(router, channel)| self.spawn(quic::receive_forwarded(router, channel)));
+            .for_each(|(router, channel)| self.spawn(quic::hot_restart::receive_forwarded(router, channel)));
         Ok(ports)
     }
 
@@ -135,7 +136,7 @@ impl ControlState {
         let mut channels = Vec::new();
         for (key, passed) in open_ports.keys().zip(&mut ports) {
             if let Some(router) = self.datagram_router(*key) {
-                let (local_end, remote_end) = quic::open_channel(&router)?;
+                let (local_end, remote_end) = quic::hot_restart::open(&router)?;
                 passed.sockets.push(remote_end);
                 channels.push((router, local_end));
             }

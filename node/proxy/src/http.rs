@@ -10,16 +10,13 @@ use bytes::Bytes;
 use socket2::SockRef;
 use tokio::net::TcpStream;
 
-use self::upstream_conn::UpstreamIo;
 use crate::{
-    accept::listener_filters,
-    generation::{
-        session::{AdmittedConnection, CloseReason},
-        state::WorkerConfig,
-    },
+    generation::{session::AdmittedConnection, state::WorkerConfig},
     limit::admission::ConnectionPermit,
-    port::ListenerRef,
+    net::close::CloseReason,
+    port::{ListenerRef, admit},
     tcp::{relay, socket::LazySocket},
+    upstream::conn::UpstreamIo,
     worker::Worker,
 };
 
@@ -37,13 +34,8 @@ pub(crate) mod parking;
 // Message parsing and serialization.
 pub(crate) mod body;
 pub(crate) mod date;
-pub(crate) mod head;
 pub(crate) mod headers;
-pub(crate) mod huffman;
 pub(crate) mod path;
-mod prefix_int;
-mod raw_target;
-pub(crate) mod read_buf;
 
 // The request pipeline.
 pub(crate) mod auth;
@@ -60,7 +52,6 @@ mod hedge;
 pub(crate) mod mirror;
 mod subrequest;
 pub(crate) mod upstream;
-pub(crate) mod upstream_conn;
 
 // Responses.
 mod body_copy;
@@ -128,7 +119,7 @@ pub(crate) async fn serve_shared(
             return;
         }
     };
-    match listener_filters::admit_to_app(&connection.listener.binding, &worker_config, permit, client) {
+    match admit::admit_to_app(&connection.listener.binding, &worker_config, permit, client) {
         Ok(guard) if first.is_none() => {
             drop(worker_config);
             let mut guard = guard;
@@ -139,7 +130,7 @@ pub(crate) async fn serve_shared(
             Box::pin(run_connection(connection, first, guard)).await;
         }
         Err(rejection) => {
-            listener_filters::record_rejection(&worker, &worker_config, client, rejection);
+            admit::record_rejection(&worker, &worker_config, client, rejection);
             let response = if rejection.is_permanent() { FORBIDDEN } else { OVER_LIMIT };
             close_connection(&mut connection, CloseAction::Respond(Bytes::from_static(response))).await;
         }

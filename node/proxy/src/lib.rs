@@ -12,33 +12,37 @@
 #[macro_use(test)]
 extern crate flotilla_panics as tokio;
 
-// Modules that a connection passes through, in that order.
-mod accept;
-mod generation;
-pub mod http;
-mod tcp;
-mod tls;
-#[cfg(target_os = "linux")]
-mod udp;
-pub mod upstream;
-
-// Modules that those above are built on.
-pub mod access_log;
-mod acme_challenge;
-mod byte_set;
+// The layers, from the bottom up. `docs/architecture.md` describes them.
 pub mod certificate;
-pub mod config;
 pub mod files;
+mod secret;
+
+pub mod config;
+
 mod group;
 mod limit;
 pub mod metrics;
 mod net;
-mod port;
 mod runtime;
-mod secret;
+mod services;
+
+pub mod access_log;
+mod acme_challenge;
+mod quic;
+mod tls;
+pub mod upstream;
+
+mod generation;
+pub mod http;
+mod port;
+mod tcp;
+#[cfg(target_os = "linux")]
+mod udp;
 mod worker;
 
-// Modules that control the others.
+mod accept;
+mod event_loop;
+
 mod compat;
 mod control;
 mod hot_restart;
@@ -48,6 +52,7 @@ mod proxy;
 pub mod bench_support;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
+mod shift;
 
 pub use config::{AppConfig, ProxyConfig};
 pub use control::{
@@ -59,7 +64,6 @@ pub use net::address::Address;
 pub use acme_challenge::AcmeChallenges;
 pub use generation::{
     layers::{self, Layers},
-    shift::ShiftError,
     stats::GenerationStats,
 };
 pub use group::{GroupConfig, Networks};
@@ -68,6 +72,7 @@ pub use http::auth::{Sign, Signers, UnsignedRequest};
 #[doc(hidden)]
 pub use net::socket::mark::Mark;
 pub use proxy::{AppLoad, Changes, Extensions, ProbeListener, Proxy};
+pub use shift::ShiftError;
 pub use tls::client_auth::ClientPolicy;
 pub use upstream::{
     EndpointStatus, Resolution, TargetStatus, Weights,

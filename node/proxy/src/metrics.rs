@@ -17,7 +17,6 @@ use self::families::Family;
 use crate::{
     config::{MetricsDetail, Protocol},
     runtime::sweep::SweepList,
-    upstream::connect::Outcome,
 };
 
 pub mod families;
@@ -681,6 +680,27 @@ pub(crate) fn record_drain_duration(app: &Arc<str>, after: Duration) {
 /// Counts a generation whose sessions were aborted at the drain deadline.
 pub(crate) fn drain_forced(app: &Arc<str>) {
     counter!("flotilla_listener_drain_forced_total", "app" => app.clone()).increment(1);
+}
+
+/// The outcome of a session or request at its endpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    Success,
+    /// The endpoint responded with a server error other than 502, 503 or 504.
+    Error,
+    /// The endpoint was unreachable, timed out, reset the connection, or responded with 502, 503 or 504.
+    Failed,
+}
+
+impl Outcome {
+    /// Classifies an HTTP status code. 502, 503 and 504 mean that the endpoint cannot serve requests.
+    pub(crate) fn from_status(status: u16) -> Outcome {
+        match status {
+            502..=504 => Outcome::Failed,
+            500.. => Outcome::Error,
+            _ => Outcome::Success,
+        }
+    }
 }
 
 #[cfg(test)]

@@ -1,6 +1,8 @@
 //! Addresses, listening sockets, byte streams and the PROXY protocol. Nothing here depends on an app.
 
 pub(crate) mod address;
+pub(crate) mod body_io;
+pub(crate) mod close;
 pub(crate) mod ip_rules;
 pub(crate) mod port_key;
 pub(crate) mod proxy_protocol;

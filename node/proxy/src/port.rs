@@ -17,24 +17,32 @@ use std::{
 };
 
 use arc_swap::{ArcSwapOption, Cache};
+use flotilla_http::head::Head;
 
 use crate::{
-    accept::{info::ConnectionInfo, listener_filters::TlsSession, quic::DatagramRouter},
     config::TransportProtocol,
     generation::{
         heavy_hitters::HeavyHitters,
         split::{self, SplitKey},
         state::{ActiveConfig, TrafficSplit, WorkerConfig},
     },
-    http::{filter, head::Head, headers::ClientInfo, ip_host},
+    http::{filter, headers::ClientInfo, ip_host},
     limit::admission::ConnectionLimit,
     net::port_key::PortKey,
+    port::{
+        info::{ConnectionInfo, TlsSession},
+        tls_client::TlsClient,
+    },
+    quic::socket::DatagramRouter,
     runtime::sweep::SweepList,
-    tls::client::TlsClient,
     worker::Worker,
 };
 
+pub(crate) mod admit;
 mod host_table;
+pub(crate) mod info;
+pub(crate) mod listener_filters;
+pub(crate) mod tls_client;
 mod virtual_hosts;
 
 pub(crate) use host_table::HostTable;

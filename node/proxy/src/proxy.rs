@@ -20,16 +20,16 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
-    Layers,
     access_log::{self, AccessLog, Traces, Watch},
     acme_challenge::{self, AcmeChallenges},
     certificate::store,
     config::{AppConfig, NamesPolicy, Protocol, ProxyConfig, TransportProtocol},
     control::{
         self, Compiled, Compiler, ControlState, Drift, Effect, GenerationStatus, PROBE_WORKER, PrepareError,
-        ProbeListenerError, ProbeSocket, RunningPool, TrafficShares, UnknownGeneration,
+        ProbeListenerError, ProbeSocket, TrafficShares, UnknownGeneration,
     },
-    generation::{filters::Filters, stats::GenerationStats},
+    event_loop::{self, WorkerCommand},
+    generation::{filters::Filters, layers::Layers, stats::GenerationStats},
     group::GroupConfig,
     http::auth::Signers,
     limit::admission::Admission,
@@ -39,9 +39,12 @@ use crate::{
         socket::{default_close_horizon, owner},
     },
     secret::Secret,
-    upstream::{Resolver, Weights, balance::Strategies, discovery::Sources},
+    upstream::{
+        Resolver, Weights, balance::Strategies, discovery::Sources, local_apps::RequestCounts,
+        pool::RunningPool,
+    },
     worker::{
-        self, HandshakeLimits, RequestCounts, WorkerCommand, WorkerShared,
+        self, HandshakeLimits, WorkerShared,
         overload::{self, Overload},
         watchdog::Watchdog,
     },
@@ -197,7 +200,7 @@ impl Proxy {
             shutdown_idle_millis: AtomicU64::new(0),
             heartbeats: (0..workers).map(|_| AtomicU64::new(0)).collect(),
             listener_restarts: AtomicU64::new(0),
-            request_counts: RequestCounts::default(),
+            request_counts: Arc::default(),
             acme_challenges: acme_challenge::ChallengeStore::default(),
             quic: OnceLock::new(),
             reset_secret: OnceLock::new(),
@@ -210,7 +213,7 @@ impl Proxy {
         let mut threads = Vec::new();
         let mut runtimes = Vec::new();
         for index in 0..workers {
-            let worker = worker::start(index, Arc::clone(&shared))?;
+            let worker = event_loop::start(index, Arc::clone(&shared))?;
             commands.push(worker.commands);
             threads.push(worker.thread);
             runtimes.push(worker.runtime);

@@ -4,6 +4,6 @@ pub(crate) mod buffers;
 pub(crate) mod clock;
 pub(crate) mod epoll_set;
 pub(crate) mod pipe;
+pub(crate) mod read_buf;
 pub(crate) mod sweep;
 pub(crate) mod time_slice;
-pub(crate) mod window_budget;

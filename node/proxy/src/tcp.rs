@@ -28,37 +28,42 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-pub(crate) mod linger;
-pub(crate) mod relay;
-pub(crate) mod socket;
-
 use crate::{
-    accept::listener_filters::DownstreamInfo,
     access_log::{AttemptLog, RecordBuilder},
+    config::ProxyVersion,
     generation::{
-        session::{AdmittedConnection, CloseReason, reset_on_close},
-        state::{GenerationGuard, PickError, WorkerConfig},
+        session::AdmittedConnection,
+        state::{GenerationGuard, WorkerConfig},
     },
     http::route::RouteRequest,
-    metrics::{AppMetrics, LocalCounter},
+    metrics::{AppMetrics, LocalCounter, Outcome},
     net::{
         address::Address,
-        proxy_protocol::{self, ProxyVersion},
+        close::{CloseReason, reset_on_close},
+        proxy_protocol,
         raw_io::{self, clear_readiness},
         stream::Stream,
     },
+    port::info::DownstreamInfo,
     runtime::{
         buffers::Buffer,
         clock::{Expiry, NEVER, Timer},
         pipe::Pipe,
     },
     upstream::{
+        conn::UpstreamGuard,
         conn_pool::InFlight,
-        connect::{Attempts, ConnectError, Outcome, PickedEndpoint, QueueError},
+        connect::{Attempts, ConnectError, PickedEndpoint, QueueError},
         hash_key,
+        pool::PickError,
     },
     worker::Worker,
 };
+
+pub(crate) mod linger;
+pub(crate) mod relay;
+pub(crate) mod socket;
+
 use linger::SendQueues;
 
 /// A splice of fewer bytes than this ends bulk mode. It is half of the full buffer that starts bulk mode, so that a
@@ -91,9 +96,8 @@ pub(crate) fn serve(
     async move {
         let timer = worker.clock.timer();
         let peer = || client.peer_addr().ok().map(|peer| peer.ip());
-        let record = RecordBuilder::for_session(&worker, &config, || {
-            (peer(), client.local_addr().map_or(0, |local| local.port()), None)
-        });
+        let record = config
+            .log_session(&worker, || (peer(), client.local_addr().map_or(0, |local| local.port()), None));
         let attempt_log = record.as_deref().map(|record| &record.attempt_log);
         let session = match connect(&worker, config, &timer, None, &peer, attempt_log).await {
             Ok(session) => session,
@@ -162,7 +166,7 @@ pub(crate) async fn serve_with_preamble(
     mut admitted: AdmittedConnection,
 ) {
     let Preamble { timer, buffered, .. } = &preamble;
-    let record = RecordBuilder::for_session(&worker, &config, || {
+    let record = config.log_session(&worker, || {
         let tls = preamble.client.tls.as_ref().and_then(|tls| tls.version);
         (Some(preamble.client.peer.ip()), client.tcp().local_addr().map_or(0, |local| local.port()), tls)
     });
@@ -242,22 +246,6 @@ impl Drop for HealthWatch {
     }
 }
 
-/// Counts an upstream connection as active until it is dropped.
-pub(crate) struct UpstreamGuard(Rc<AppMetrics>);
-
-impl UpstreamGuard {
-    pub(crate) fn new(metrics: &Rc<AppMetrics>) -> UpstreamGuard {
-        metrics.upstream_active.inc();
-        UpstreamGuard(Rc::clone(metrics))
-    }
-}
-
-impl Drop for UpstreamGuard {
-    fn drop(&mut self) {
-        self.0.upstream_active.dec();
-    }
-}
-
 async fn connect(
     worker: &Worker,
     config: Rc<WorkerConfig>,
@@ -326,8 +314,11 @@ async fn wait_for_capacity(
 ) -> Result<PickedEndpoint, CloseReason> {
     let config = &worker_config.local.generation.config;
     worker.clock.set(timer, worker.clock.after(config.limits.pending_timeout));
-    let waited =
-        attempts.wait_for_capacity(worker, worker_config, |cx| worker.clock.poll_expired(timer, cx)).await;
+    let waited = attempts
+        .wait_for_capacity(worker, worker_config.local.pending_queue(), |cx| {
+            worker.clock.poll_expired(timer, cx)
+        })
+        .await;
     attempts.set_deadline(worker.clock.after(config.timeouts.connect));
     waited.map_err(|error| match error {
         QueueError::NoEndpoint => no_target(&worker_config.local.metrics),

@@ -19,21 +19,22 @@ use rustls::{
 };
 
 use crate::{
-    certificate::store::{Entry, Store},
+    certificate::{
+        provider,
+        store::{Entry, Store},
+    },
     config::{TlsConfig, TlsVersion},
     files::watch::FileStamp,
     metrics,
 };
 
-pub(crate) mod certificates;
-pub(crate) mod client;
 pub(crate) mod client_auth;
 mod client_verifier;
 pub(crate) mod error;
 pub(crate) mod failure;
 pub(crate) mod files;
+mod load;
 mod no_verification;
-pub(crate) mod pem;
 mod resolver;
 pub(crate) mod upstream;
 
@@ -177,11 +178,6 @@ impl Settings {
 fn alpn(config: &TlsConfig) -> Vec<Vec<u8>> {
     let implied = config.alpn.iter().any(|name| name == "http/1.1").then_some("http/1.0");
     config.alpn.iter().map(String::as_str).chain(implied).map(|name| name.as_bytes().to_vec()).collect()
-}
-
-/// Returns the crypto provider for all TLS in this crate, regardless of the process-wide default.
-pub(crate) fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
 
 fn versions(min: TlsVersion) -> &'static [&'static SupportedProtocolVersion] {

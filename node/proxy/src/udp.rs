@@ -34,21 +34,18 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    accept::listener_filters,
-    generation::{
-        session::{AdmittedConnection, CloseReason},
-        state::{PickError, WorkerConfig},
+    generation::{session::AdmittedConnection, state::WorkerConfig},
+    metrics::Outcome,
+    net::{
+        close::CloseReason,
+        socket::{PortSockets, self_connect::reject_self_connect},
     },
-    net::socket::{PortSockets, self_connect::reject_self_connect},
-    port::{LocalBinding, LocalPort},
+    port::{LocalBinding, LocalPort, admit, info},
     runtime::{
         clock::{Expiry, NEVER, Timer, millis},
         epoll_set,
     },
-    upstream::{
-        connect::{Attempts, Outcome},
-        hash_key,
-    },
+    upstream::{connect::Attempts, hash_key, pool::PickError},
     worker::Worker,
 };
 
@@ -231,7 +228,7 @@ impl Relay {
         let worker = Rc::clone(&self.worker);
         // A port listens only once a generation serves it, and closes before that generation is removed.
         let Some(binding) = self.port.first() else { return };
-        let config = binding.choose(&worker, listener_filters::peer_split_key(&worker, flow.client));
+        let config = binding.choose(&worker, info::peer_split_key(&worker, flow.client));
         let (local, client) = (&config.local, flow.client.ip());
         let pool = local.generation.default_pool.map(|pool| &local.pools[pool]);
         let is_client = !worker.shared.admission.is_balancer(client);
@@ -323,11 +320,11 @@ impl Relay {
         client: SocketAddr,
     ) -> Option<AdmittedConnection> {
         let worker = &self.worker;
-        let permit = listener_filters::acquire_node_permit(worker, config, client.ip());
-        match permit.and_then(|permit| listener_filters::admit_to_app(binding, config, permit, client)) {
+        let permit = admit::acquire_node_permit(worker, config, client.ip());
+        match permit.and_then(|permit| admit::admit_to_app(binding, config, permit, client)) {
             Ok(admitted) => Some(admitted),
             Err(refused) => {
-                listener_filters::record_rejection(worker, config, client, refused);
+                admit::record_rejection(worker, config, client, refused);
                 None
             }
         }

@@ -22,18 +22,20 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-#[cfg(target_os = "linux")]
-use crate::udp;
 use crate::{
     accept::{listener_filters, quic},
     config::{Protocol, TransportProtocol},
     http::{self, headers::ClientInfo},
     metrics,
     net::socket::PortSockets,
-    port::{ListenerRef, ListenerState, LocalPort, PortBinding},
+    port::{ListenerRef, ListenerState, LocalPort, PortBinding, admit, info},
+    quic::hot_restart::OldProcess,
     tcp::{self, socket::LazySocket},
     worker::Worker,
 };
+
+#[cfg(target_os = "linux")]
+use crate::udp;
 
 /// Number of connections accepted in one poll before yielding to other tasks.
 const ACCEPT_BATCH: usize = 64;
@@ -73,7 +75,7 @@ impl AcceptLoop {
         }
         let socket = self.sockets.udp_socket(worker.index)?;
         let endpoint = Rc::new(quic::Endpoint::open(worker, &self.port.listener, socket, || {
-            self.sockets.connect_old_process()
+            self.sockets.connect_old_process().map(OldProcess::attach)
         })?);
         self.quic = Some(Rc::clone(&endpoint));
         Ok(endpoint)
@@ -355,7 +357,7 @@ fn spawn_connection(
         tracing::error!(port = port.listener.port, "no app serves this listening port");
         return;
     };
-    let split_key = listener_filters::peer_split_key(worker, peer);
+    let split_key = info::peer_split_key(worker, peer);
     let worker_config = binding.choose(worker, split_key);
     if is_shared || worker_config.shared.listener_filters.is_some() {
         let Some(stream) = register(stream) else { return };
@@ -363,7 +365,7 @@ fn spawn_connection(
         spawn_local(listener_filters::serve(worker, port, binding, worker_config, stream, peer));
         return;
     }
-    let Some(guard) = listener_filters::admit(worker, &binding, &worker_config, &stream, peer) else {
+    let Some(guard) = admit::admit(worker, &binding, &worker_config, &stream, peer) else {
         return;
     };
     match worker_config.shared.protocol {
@@ -374,8 +376,7 @@ fn spawn_connection(
         Protocol::Http | Protocol::Http3 => {
             let client_info = ClientInfo::with_address_kind(peer, split_key.kind, port.listener.port, false);
             let info = worker_config.shared.has_filters().then(|| {
-                listener_filters::DownstreamInfo::new(peer)
-                    .connection_info(&port.listener, || stream.local_addr().ok())
+                info::DownstreamInfo::new(peer).connection_info(&port.listener, || stream.local_addr().ok())
             });
             let listener = ListenerRef { port: Rc::clone(port), binding, info, tls: None };
             let stream = LazySocket::new(stream, Rc::clone(worker));

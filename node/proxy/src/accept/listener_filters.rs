@@ -9,127 +9,38 @@ use std::{net::SocketAddr, pin::Pin, rc::Rc, sync::Arc};
 use bytes::Bytes;
 use tokio::net::TcpStream;
 
+mod client_addr;
+mod handshake;
+mod hello;
+
 use crate::{
     config::{PortConfig, Protocol, ProxyProtocol, TlsVersion},
     generation::{
-        session::{AdmittedConnection, CloseReason, reset_on_close},
+        session::AdmittedConnection,
         split::{AddressKind, SplitKey},
         state::WorkerConfig,
     },
     http::{self, headers::ClientInfo},
     limit::admission::ConnectionPermit,
-    net::{ip_rules::Networks, proxy_protocol, stream::Stream},
-    port::{ListenerRef, LocalBinding, LocalPort},
+    net::{
+        close::{CloseReason, reset_on_close},
+        ip_rules::Networks,
+        proxy_protocol,
+        stream::Stream,
+    },
+    port::{
+        ListenerRef, LocalBinding, LocalPort,
+        admit::{RejectReason, acquire_node_permit, admit, admit_to_app, record_rejection, reject},
+        info::DownstreamInfo,
+    },
     runtime::clock::Timer,
     tcp::{self, Preamble, socket::LazySocket},
     tls::Tls,
     worker::Worker,
 };
-
-mod admit;
-mod client_addr;
-mod handshake;
-mod hello;
-
-pub(crate) use admit::{AccessRules, acquire_node_permit, admit, admit_to_app, record_rejection};
-use admit::{RejectReason, reject};
 use client_addr::identify_client;
 pub(crate) use handshake::AdmissionState;
 use handshake::{Negotiated, PeekError, PeekedHello, accept_tls, peek_server_name, send_unrecognized_name};
-
-/// The steps that a port runs before the application protocol starts. A port that needs none has no `ListenerFilters`.
-pub(crate) struct ListenerFilters {
-    pub(crate) tls: Option<Arc<Tls>>,
-    proxy_protocol: ProxyProtocol,
-    /// Proxies that are trusted to report the client address, in a PROXY header or in request headers.
-    pub(crate) trusted_proxies: Networks,
-    /// Whether routes match on SNI, so that the ClientHello must be read even if the proxy does not terminate TLS.
-    routes_by_sni: bool,
-}
-
-impl ListenerFilters {
-    /// Compiles the settings of a port; `None` if it needs no listener filters. `previous` belongs to the same port in
-    /// another generation of the app; its TLS state is reused if the settings are equal.
-    pub(crate) fn compile(
-        port: &PortConfig,
-        routes_by_sni: bool,
-        previous: Option<&Arc<ListenerFilters>>,
-    ) -> Result<Option<Arc<ListenerFilters>>, String> {
-        let previous_tls = previous.and_then(|filters| filters.tls.as_ref());
-        let tls = match (&port.tls, previous_tls) {
-            (None, _) => None,
-            (Some(config), Some(existing)) if existing.config == *config => Some(Arc::clone(existing)),
-            (Some(config), existing) => {
-                let tls = Tls::load(config, existing.map(|existing| &**existing));
-                Some(Arc::new(tls.map_err(|error| format!("port {}: {error}", port.port))?))
-            }
-        };
-        let (proxy_protocol, trusted_proxies) = (port.proxy_protocol, Networks::new(&port.trusted_proxies));
-        let has_work = tls.is_some() || !trusted_proxies.is_empty() || routes_by_sni;
-        Ok(has_work
-            .then(|| Arc::new(ListenerFilters { tls, proxy_protocol, trusted_proxies, routes_by_sni })))
-    }
-}
-
-/// What is known about a downstream connection before the application protocol starts.
-#[derive(Clone, Debug)]
-pub(crate) struct DownstreamInfo {
-    /// Client address: the one reported by a trusted proxy if there is one, otherwise the socket's peer.
-    pub(crate) peer: SocketAddr,
-    /// Address that the client connected to, if a trusted proxy reported it.
-    pub(crate) local: Option<SocketAddr>,
-    /// TLVs of the PROXY header.
-    pub(crate) tlvs: Bytes,
-    pub(crate) tls: Option<TlsSession>,
-}
-
-/// The result of a TLS handshake.
-#[derive(Clone, Debug)]
-pub(crate) struct TlsSession {
-    pub(crate) alpn: Option<Vec<u8>>,
-    pub(crate) version: Option<TlsVersion>,
-    /// Server name (SNI) that the client sent.
-    pub(crate) name: Option<String>,
-    /// The verified client certificate, in DER.
-    pub(crate) peer_certificate: Option<Arc<[u8]>>,
-}
-
-impl DownstreamInfo {
-    pub(crate) fn new(peer: SocketAddr) -> DownstreamInfo {
-        DownstreamInfo { peer, local: None, tlvs: Bytes::new(), tls: None }
-    }
-
-    fn split_key(&self, worker: &Worker, worker_config: &WorkerConfig) -> SplitKey {
-        let split_key = peer_split_key(worker, self.peer);
-        let kind = match split_key.kind {
-            _ if worker_config.shared.trusts(self.peer.ip()) => AddressKind::Balancer,
-            _ if self.local.is_some() => AddressKind::Forwarded,
-            kind => kind,
-        };
-        SplitKey { kind, ..split_key }
-    }
-
-    pub(crate) fn client_info(&self, worker: &Worker, worker_config: &WorkerConfig, port: u16) -> ClientInfo {
-        let local_port = self.local.map_or(port, |local| local.port());
-        let is_secure = self.tls.is_some() || proxy_protocol::is_tls(&self.tlvs);
-        let tls = self.tls.as_ref().and_then(|tls| tls.version);
-        let mut client_info = ClientInfo::with_address_kind(
-            self.peer,
-            self.split_key(worker, worker_config).kind,
-            local_port,
-            is_secure,
-        );
-        client_info.tls = tls;
-        client_info
-    }
-}
-
-/// Returns the traffic split key for a connection of which only the peer address is known.
-pub(crate) fn peer_split_key(worker: &Worker, address: SocketAddr) -> SplitKey {
-    let is_balancer = worker.shared.admission.is_balancer(address.ip());
-    let kind = if is_balancer { AddressKind::Balancer } else { AddressKind::Peer };
-    SplitKey { kind, ..SplitKey::peer(address) }
-}
 
 /// The future that serves a connection once the listener filters have run.
 type SessionFuture = Pin<Box<dyn Future<Output = ()>>>;

@@ -26,91 +26,47 @@ use tokio::{sync::Notify, task::spawn_local, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    accept::listener_filters::{self, AdmissionState, DownstreamInfo, TlsSession},
+    accept::listener_filters::{self, AdmissionState},
     config::{Http2Limits, TlsVersion},
-    generation::{
-        session::{AdmittedConnection, CloseReason},
-        state::WorkerConfig,
-    },
+    generation::{session::AdmittedConnection, state::WorkerConfig},
     http::h3::{
-        self, error_code,
+        self,
+        endpoint::{random_secret, transport},
+        error_code,
         windows::{self, StreamWindow},
     },
-    net::port_key::PortKey,
-    port::{ListenerRef, ListenerState, LocalPort, ServerName},
+    net::{close::CloseReason, port_key::PortKey},
+    port::{
+        ListenerRef, ListenerState, LocalPort, ServerName, admit,
+        info::{self, DownstreamInfo, TlsSession},
+        tls_client::TlsClient,
+    },
+    quic::{
+        connection_id::{CidGenerator, CidKey, Owner},
+        hot_restart::OldProcess,
+        socket::{DatagramRouter, LocalRuntime, WorkerSocket},
+    },
     runtime::clock::Expiry,
     tls::{
         self, Tls,
-        client::TlsClient,
         failure::{FailureReason, HandshakeFailure},
     },
     worker::Worker,
 };
 
-mod connection_id;
 mod hello;
-mod hot_restart;
-mod socket;
 
-use connection_id::{CidGenerator, CidKey, Owner};
 use hello::ConfigSelector;
-pub(crate) use hot_restart::{OldProcess, open as open_channel, receive_forwarded};
-pub(crate) use socket::DatagramRouter;
-use socket::{LocalRuntime, WorkerSocket};
 
 /// Number of concurrent handshakes per worker and port at which new clients get a Retry packet to validate their
 /// address (RFC 9000 §8.1.2). This costs them a round trip, and keeps out spoofed addresses.
 const RETRY_THRESHOLD: usize = 256;
-/// Maximum number of unidirectional streams per client: the three that HTTP/3 needs, plus some for unknown stream types.
-const UNI_STREAMS_MAX: u32 = 16;
-/// QUIC idle timeout. The HTTP/3 layer closes idle connections earlier; this covers a client that disappears in the
-/// middle of a request.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long requests may continue after their port stops accepting connections. The port cannot be reused until they end.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a closed endpoint waits for its final packets to be sent and its socket to be released.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum interval between two stateless resets. It is short, because after a crash every client needs one.
 const MIN_RESET_INTERVAL: Duration = Duration::from_millis(1);
-/// Bytes that may be buffered for connection attempts that are not yet accepted: per attempt, and in total per worker.
-/// Attempts are accepted or refused immediately.
-const INCOMING_BUFFER_BYTES: [u64; 2] = [16 * 1024, 4 * 1024 * 1024];
-
-/// QUIC keys and settings that all workers share.
-pub(crate) struct QuicShared {
-    cid_key: Arc<CidKey>,
-    process: u8,
-    server: ServerConfig,
-    /// The transport settings with [`StreamWindow::Medium`] and [`StreamWindow::Large`].
-    medium_windows: Arc<TransportConfig>,
-    large_windows: Arc<TransportConfig>,
-    initial_crypto: Arc<QuicServerConfig>,
-}
-
-impl QuicShared {
-    pub(crate) fn new(limits: &Http2Limits) -> QuicShared {
-        let random = SystemRandom::new();
-        let initial_crypto = hello::initial_crypto();
-        let tokens = hkdf::Salt::new(hkdf::HKDF_SHA256, &[]).extract(&random_secret::<32>(&random));
-        let mut server = ServerConfig::new(Arc::clone(&initial_crypto) as _, Arc::new(tokens));
-        let [per_incoming, total] = INCOMING_BUFFER_BYTES;
-        server
-            .transport_config(Arc::new(transport(limits, StreamWindow::Initial)))
-            .incoming_buffer_size(per_incoming)
-            .incoming_buffer_size_total(total);
-        let [process] = random_secret(&random);
-        let [medium_windows, large_windows] =
-            [StreamWindow::Medium, StreamWindow::Large].map(|window| Arc::new(transport(limits, window)));
-        QuicShared {
-            cid_key: Arc::new(CidKey::new(random_secret(&random))),
-            process,
-            server,
-            medium_windows,
-            large_windows,
-            initial_crypto,
-        }
-    }
-}
 
 /// Derives the stateless reset key (RFC 9000 §10.3). It must survive a restart, so that the new process can reset the
 /// connections of the old one. It is derived from the configured secret, or else from the port's TLS private key.
@@ -128,26 +84,6 @@ fn reset_key(worker: &Worker, listener: &ListenerState) -> hmac::Key {
         .unwrap_or_else(|| random_secret::<32>(&SystemRandom::new()).to_vec());
     let key = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &secret), b"flotilla stateless reset");
     hmac::Key::new(hmac::HMAC_SHA256, key.as_ref())
-}
-
-fn random_secret<const N: usize>(random: &SystemRandom) -> [u8; N] {
-    let mut secret = [0; N];
-    random.fill(&mut secret).expect("failed to get random bytes from the system");
-    secret
-}
-
-fn transport(limits: &Http2Limits, stream_window: StreamWindow) -> TransportConfig {
-    let mut transport = TransportConfig::default();
-    transport
-        .max_concurrent_bidi_streams(limits.streams.into())
-        .max_concurrent_uni_streams(UNI_STREAMS_MAX.into())
-        .stream_receive_window(stream_window.bytes(limits).into())
-        .receive_window(windows::initial_receive_window(limits))
-        .send_window(windows::SEND_BYTES)
-        .max_idle_timeout(Some(IDLE_TIMEOUT.try_into().expect("ten minutes is a valid idle timeout")))
-        // HTTP/3 needs datagrams only for extensions that are not offered.
-        .datagram_receive_buffer_size(None);
-    transport
 }
 
 /// The QUIC endpoint of one worker for one port. It outlives the accept task, because it carries all connections.
@@ -330,14 +266,16 @@ fn spawn_connection(
         let _already_validated = incoming.retry();
         return;
     }
-    let worker_config = binding.choose(worker, listener_filters::peer_split_key(worker, peer));
-    let admission = listener_filters::acquire_node_permit(worker, &worker_config, peer.ip()).and_then(
-        |permit| match port.exclusive() {
-            Some(_) => listener_filters::admit_to_app(&binding, &worker_config, permit, peer)
-                .map(AdmissionState::Admitted),
-            None => Ok(AdmissionState::NodePermit(permit)),
-        },
-    );
+    let worker_config = binding.choose(worker, info::peer_split_key(worker, peer));
+    let admission =
+        admit::acquire_node_permit(worker, &worker_config, peer.ip()).and_then(|permit| {
+            match port.exclusive() {
+                Some(_) => {
+                    admit::admit_to_app(&binding, &worker_config, permit, peer).map(AdmissionState::Admitted)
+                }
+                None => Ok(AdmissionState::NodePermit(permit)),
+            }
+        });
     match admission {
         Ok(admission) => {
             let client_guard = ClientGuard::new(clients);
@@ -351,7 +289,7 @@ fn spawn_connection(
             ));
         }
         Err(reason) => {
-            listener_filters::record_rejection(worker, &worker_config, peer, reason);
+            admit::record_rejection(worker, &worker_config, peer, reason);
             incoming.refuse();
         }
     }
@@ -420,7 +358,7 @@ async fn establish(
         connection.close(error_code::REQUEST_REJECTED, b"no app has the name");
         return None;
     };
-    let worker_config = binding.choose(&worker, listener_filters::peer_split_key(&worker, peer));
+    let worker_config = binding.choose(&worker, info::peer_split_key(&worker, peer));
     let chain =
         connection.peer_identity().and_then(|chain| chain.downcast::<Vec<CertificateDer<'static>>>().ok());
     let chain = chain.map(|chain| *chain).unwrap_or_default();
@@ -439,10 +377,10 @@ async fn establish(
     let guard = match admission {
         AdmissionState::Admitted(guard) => guard,
         AdmissionState::NodePermit(permit) => {
-            match listener_filters::admit_to_app(&binding, &worker_config, permit, peer) {
+            match admit::admit_to_app(&binding, &worker_config, permit, peer) {
                 Ok(guard) => guard,
                 Err(reason) => {
-                    listener_filters::record_rejection(&worker, &worker_config, peer, reason);
+                    admit::record_rejection(&worker, &worker_config, peer, reason);
                     connection.close(error_code::REQUEST_REJECTED, b"refused");
                     return None;
                 }
@@ -474,7 +412,7 @@ fn start_handshake(
     let quic_shared = worker.shared.quic();
     let selector = ConfigSelector {
         listener: Arc::clone(&port.listener),
-        split_key: listener_filters::peer_split_key(worker, incoming.remote_address()),
+        split_key: info::peer_split_key(worker, incoming.remote_address()),
         local,
         random: worker.random(),
         initial_crypto: Arc::clone(&quic_shared.initial_crypto),

@@ -5,7 +5,7 @@ use std::{
     time::Instant,
 };
 
-use crate::{net::address::Address, upstream::connect::Outcome};
+use crate::{metrics::Outcome, net::address::Address};
 
 /// The upstream attempts of one request or session.
 #[derive(Default)]

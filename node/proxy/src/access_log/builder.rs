@@ -9,6 +9,10 @@ use std::{
     time::Duration,
 };
 
+use flotilla_http::{
+    head::{Head, KnownHeader},
+    pool::{ObjectPool, Recycle, take_cleared},
+};
 use tokio::time::Instant;
 
 use super::{
@@ -18,13 +22,7 @@ use super::{
 };
 use crate::{
     config::{LogConfig, Protocol, TlsVersion},
-    generation::state::WorkerConfig,
-    http::{
-        head::{Head, KnownHeader},
-        headers::{self, ClientInfo},
-    },
-    runtime::buffers::{ObjectPool, Recycle, take_cleared},
-    worker::Worker,
+    services::Services,
 };
 
 /// Text size in bytes at which a batch is submitted to the writer without waiting for the next clock tick.
@@ -78,6 +76,11 @@ enum IdHeaderAction {
 }
 
 impl WorkerLog {
+    /// Whether a client is streaming the log of this app.
+    pub(crate) fn has_reader(&self, app: &Arc<str>) -> bool {
+        self.shared.has_reader(app)
+    }
+
     pub(crate) fn new(shared: &Arc<AccessLog>) -> WorkerLog {
         WorkerLog {
             shared: Arc::clone(shared),
@@ -95,7 +98,7 @@ impl WorkerLog {
     }
 
     /// Whether there is a trace consumer.
-    pub(super) fn is_traced(&self) -> bool {
+    pub(crate) fn is_traced(&self) -> bool {
         self.shared.is_traced.load(Relaxed)
     }
 
@@ -143,87 +146,43 @@ impl Recycle for RecordBuilder {
 }
 
 impl RecordBuilder {
-    /// Starts a record. Returns `None` if the app has neither an access log nor a reader, and on a probe listener.
-    fn start(worker: &Worker, worker_config: &WorkerConfig) -> Option<Box<RecordBuilder>> {
-        let config = &worker_config.local.generation.config;
-        let is_enabled = config.log.is_some() || worker.log.shared.has_reader(&config.app);
-        (is_enabled && !worker_config.shared.is_probe_listener)
-            .then(|| RecordBuilder::new(worker, worker_config))
-    }
-
-    fn new(worker: &Worker, worker_config: &WorkerConfig) -> Box<RecordBuilder> {
-        let mut log_record = worker.log.builder_pool.take();
-        let source = worker_config.local.log_source();
+    /// Starts a record for the app `source`.
+    pub(crate) fn new(
+        services: &Services,
+        log: &Rc<WorkerLog>,
+        source: &Arc<LogSource>,
+    ) -> Box<RecordBuilder> {
+        let mut log_record = log.builder_pool.take();
         let sample = source.config.as_ref().map_or(0.0, |config| config.sample);
-        log_record.entry.is_for_sink = source.has_sink() && should_sample(sample, worker);
-        log_record.log = Some(Rc::clone(&worker.log));
+        log_record.entry.is_for_sink = source.has_sink() && should_sample(sample, services);
+        log_record.log = Some(Rc::clone(log));
         log_record.source = Some(Arc::clone(source));
         log_record
     }
 
-    /// Starts the record of a TCP or UDP session. `client` is called only if the session is recorded.
-    pub(crate) fn for_session(
-        worker: &Worker,
-        worker_config: &WorkerConfig,
-        client: impl FnOnce() -> (Option<IpAddr>, u16, Option<TlsVersion>),
-    ) -> Option<Box<RecordBuilder>> {
-        let mut log_record = RecordBuilder::start(worker, worker_config)?;
-        let (client, port, tls) = client();
-        log_record.start = Some(Instant::now());
-        let entry = &mut log_record.entry;
-        let is_udp = worker_config.shared.protocol == Protocol::Udp;
-        (entry.kind, entry.protocol) = (Kind::Session, if is_udp { "UDP" } else { "TCP" });
-        (entry.client, entry.port, entry.tls) = (client.map(|client| client.to_canonical()), port, tls);
-        Some(log_record)
+    /// Makes this the record of a TCP or UDP session.
+    pub(crate) fn begin_session(&mut self, protocol: Protocol) {
+        self.start = Some(Instant::now());
+        (self.entry.kind, self.entry.protocol) =
+            (Kind::Session, if protocol == Protocol::Udp { "UDP" } else { "TCP" });
     }
 
-    /// Starts the record of a request. `port` is the port that the client connected to. `version` is the HTTP version;
-    /// `None` takes it from the request line.
-    pub(crate) fn for_request(
-        worker: &Worker,
-        worker_config: &WorkerConfig,
-        client_info: &ClientInfo,
-        port: u16,
-        request: &Head,
-        version: Option<&'static str>,
-    ) -> Option<Box<RecordBuilder>> {
-        let mut log_record = match Span::start(worker, worker_config, request) {
-            None => RecordBuilder::start(worker, worker_config)?,
-            Some(span) => {
-                let mut log_record = RecordBuilder::new(worker, worker_config);
-                log_record.span = Some(span);
-                log_record.attempt_log.enable_tracing();
-                log_record
-            }
-        };
-        let http1_version = if request.is_http10() { "HTTP/1.0" } else { "HTTP/1.1" };
-        log_record.entry.protocol = version.unwrap_or(http1_version);
-        log_record.set_client(client_info, port);
-        log_record.capture_request(worker, client_info, request);
-        Some(log_record)
+    /// Makes this the record of a request in this HTTP version, which is traced if it has a span.
+    pub(crate) fn begin_request(&mut self, version: &'static str, span: Option<Box<Span>>) {
+        self.entry.protocol = version;
+        if span.is_some() {
+            self.attempt_log.enable_tracing();
+            self.span = span;
+        }
     }
 
-    /// Records a request whose head could not be parsed, and which was rejected with `status`.
-    pub(crate) fn log_unparsed_request(
-        worker: &Worker,
-        worker_config: &WorkerConfig,
-        client_info: &ClientInfo,
-        port: u16,
-        version: Option<&'static str>,
-        (status, end_reason): (u16, Reason),
-    ) {
-        let Some(mut log_record) = RecordBuilder::start(worker, worker_config) else { return };
-        log_record.set_client(client_info, port);
-        log_record.entry.protocol = version.unwrap_or("HTTP/1.1");
-        log_record.set_reason(end_reason);
-        log_record.finish_request(status, None, Duration::ZERO, None, Instant::now());
+    /// `port` is the port that the client connected to.
+    pub(crate) fn set_client(&mut self, client: Option<IpAddr>, port: u16, tls: Option<TlsVersion>) {
+        (self.entry.client, self.entry.port, self.entry.tls) = (client, port, tls);
     }
 
-    fn set_client(&mut self, client_info: &ClientInfo, port: u16) {
-        (self.entry.client, self.entry.port, self.entry.tls) = (Some(client_info.ip), port, client_info.tls);
-    }
-
-    fn capture_request(&mut self, worker: &Worker, client_info: &ClientInfo, request: &Head) {
+    /// Records the fields of a request. `host` is the host that the client asked for.
+    pub(crate) fn capture_request(&mut self, services: &Services, host: &str, request: &Head) {
         let source = self.source.clone().expect("the record has been started");
         let logs_query = source.config.as_ref().is_some_and(|config| config.query);
         let path = if logs_query { request.path_and_query_bytes() } else { request.path_bytes() };
@@ -241,7 +200,7 @@ impl RecordBuilder {
             }
         }
         self.push_text(TextField::Method, request.method());
-        self.push_text(TextField::Host, headers::original_host(request, client_info).as_bytes());
+        self.push_text(TextField::Host, host.as_bytes());
         self.push_text(TextField::Path, path);
         let has_log = source.config.is_some();
         match id.filter(|id| is_valid_request_id(id)) {
@@ -249,7 +208,7 @@ impl RecordBuilder {
             None if has_log => {
                 self.request_id_action =
                     if id.is_some() { IdHeaderAction::Replace } else { IdHeaderAction::Generate };
-                self.push_text(TextField::RequestId, &random_id(worker));
+                self.push_text(TextField::RequestId, &random_id(services));
             }
             None => {}
         }
@@ -262,7 +221,7 @@ impl RecordBuilder {
             None if source.generates_trace_ids || self.span.is_some() => {
                 self.traceparent_action =
                     if trace.is_some() { IdHeaderAction::Replace } else { IdHeaderAction::Generate };
-                self.push_text(TextField::TraceId, &random_id(worker));
+                self.push_text(TextField::TraceId, &random_id(services));
             }
             None => {}
         }
@@ -283,7 +242,7 @@ impl RecordBuilder {
     }
 
     /// Sets `X-Request-Id` and `traceparent` on a request, where needed, before it is sent upstream.
-    pub(crate) fn add_id_headers(&self, worker: &Worker, request: &mut Head) {
+    pub(crate) fn add_id_headers(&self, services: &Services, request: &mut Head) {
         let begin: usize =
             self.entry.text_lengths[..TextField::RequestId as usize].iter().copied().map(usize::from).sum();
         let middle = begin + usize::from(self.entry.text_lengths[TextField::RequestId as usize]);
@@ -298,7 +257,8 @@ impl RecordBuilder {
         };
         apply(self.request_id_action, REQUEST_ID, &[&self.text[begin..middle]]);
         // W3C Trace Context §3.2: version, trace id, parent id, and the sampled flag.
-        let parent = self.span.as_ref().map_or_else(|| worker.random().max(1).to_be_bytes(), |span| span.id);
+        let parent =
+            self.span.as_ref().map_or_else(|| services.random().max(1).to_be_bytes(), |span| span.id);
         let is_sampled =
             self.span.is_some() || self.source.as_ref().is_none_or(|source| !source.samples_traces);
         let flags: &[u8] = if is_sampled { b"-01" } else { b"-00" };
@@ -395,16 +355,16 @@ impl RecordBuilder {
 }
 
 /// Makes a random sampling decision that is true with probability `sample`.
-pub(super) fn should_sample(sample: f64, worker: &Worker) -> bool {
+pub(super) fn should_sample(sample: f64, services: &Services) -> bool {
     #[allow(clippy::cast_precision_loss, reason = "a sampling rate needs no more than 52 bits")]
-    let random = || (worker.random() >> 12) as f64 / (1_u64 << 52) as f64;
+    let random = || (services.random() >> 12) as f64 / (1_u64 << 52) as f64;
     sample >= 1.0 || sample > 0.0 && random() < sample
 }
 
-fn random_id(worker: &Worker) -> [u8; 32] {
+fn random_id(services: &Services) -> [u8; 32] {
     let mut id = [0; 32];
     for half in id.chunks_mut(16) {
-        half.copy_from_slice(&hex(worker.random().to_le_bytes()));
+        half.copy_from_slice(&hex(services.random().to_le_bytes()));
     }
     id
 }

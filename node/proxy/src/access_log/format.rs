@@ -7,9 +7,10 @@ use std::{
     time::Duration,
 };
 
+use flotilla_http::byte_set::ByteSet;
+
 use super::{Kind, Record, record::micros};
 use crate::{
-    byte_set::ByteSet,
     config::{LogConfig, LogField, LogFormat},
     net::address::Address,
 };

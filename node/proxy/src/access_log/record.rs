@@ -9,9 +9,8 @@ use std::{
 
 use super::trace::Span;
 use crate::{
-    config::{LogConfig, LogField, LogFormat, LogTo, TlsVersion},
-    generation::{session::CloseReason, state::Generation},
-    net::address::Address,
+    config::{AppConfig, LogConfig, LogField, LogFormat, LogTo, TlsVersion},
+    net::{address::Address, close::CloseReason},
 };
 
 macro_rules! reasons {
@@ -168,8 +167,8 @@ pub(crate) struct LogSource {
 }
 
 impl LogSource {
-    pub(crate) fn new(generation: &Generation) -> LogSource {
-        let config = generation.config.log.as_deref().cloned();
+    pub(crate) fn new<'a>(app: &AppConfig, routes: impl Iterator<Item = &'a str>) -> LogSource {
+        let config = app.log.as_deref().cloned();
         let headers = match &config {
             Some(LogConfig { format: LogFormat::Combined, .. }) => {
                 ["referer", "user-agent"].map(str::to_owned).to_vec()
@@ -178,13 +177,13 @@ impl LogSource {
             None => Vec::new(),
         };
         LogSource {
-            app: Arc::clone(&generation.config.app),
-            generation: generation.config.generation,
+            app: Arc::clone(&app.app),
+            generation: app.generation,
             headers,
             generates_trace_ids: config.as_ref().is_some_and(|log| log.fields.contains(&LogField::TraceId)),
-            samples_traces: generation.config.trace.is_some(),
+            samples_traces: app.trace.is_some(),
             config,
-            routes: generation.router.names().map(Into::into).collect(),
+            routes: routes.map(Into::into).collect(),
         }
     }
 

@@ -175,7 +175,7 @@ async fn open(to: &LogTo) -> io::Result<OpenSink> {
         LogTo::SyslogUnix(path) => OpenSink::Unix(connect_unix_datagram(path)?),
         LogTo::SyslogTcp(address) => {
             let stream = TcpStream::connect(address).await?;
-            crate::Mark::Proxied.set(&stream);
+            crate::net::socket::mark::Mark::Proxied.set(&stream);
             OpenSink::Tcp(stream)
         }
         LogTo::SyslogUdp(address) => {

@@ -8,6 +8,7 @@ use std::{
     time::SystemTime,
 };
 
+use flotilla_http::head::Head;
 use tokio::sync::mpsc;
 
 use super::{
@@ -15,10 +16,7 @@ use super::{
     builder::should_sample,
     record::{Batch, Record},
 };
-use crate::{
-    generation::state::WorkerConfig, http::head::Head, net::address::Address, upstream::connect::Outcome,
-    worker::Worker,
-};
+use crate::{config::TraceConfig, metrics::Outcome, net::address::Address, services::Services};
 
 pub(super) const TRACE_PARENT: &str = "traceparent";
 pub(super) const TRACE_STATE: &str = "tracestate";
@@ -62,7 +60,7 @@ impl<'a> TraceParent<'a> {
 
 /// The span of a traced request, stored alongside its access log record.
 #[derive(Clone, Debug)]
-pub(super) struct Span {
+pub(crate) struct Span {
     pub(super) id: SpanId,
     /// The client's span id; `None` if the trace starts at this proxy.
     pub(super) parent: Option<SpanId>,
@@ -71,19 +69,15 @@ pub(super) struct Span {
 
 impl Span {
     /// Starts the span of a request; `None` if the request is not traced.
-    pub(super) fn start(worker: &Worker, worker_config: &WorkerConfig, request: &Head) -> Option<Box<Span>> {
-        let trace = worker_config.local.generation.config.trace.as_ref()?;
-        if worker_config.shared.is_probe_listener || !worker.log.is_traced() {
-            return None;
-        }
+    pub(crate) fn start(services: &Services, trace: &TraceConfig, request: &Head) -> Option<Box<Span>> {
         let mut incoming =
             request.iter().filter(|header| header.name.eq_ignore_ascii_case(TRACE_PARENT.as_bytes()));
         let incoming = incoming.next().and_then(|header| TraceParent::parse(header.value));
         let should_trace =
-            incoming.map_or_else(|| should_sample(trace.sample, worker), |parent| parent.is_sampled);
+            incoming.map_or_else(|| should_sample(trace.sample, services), |parent| parent.is_sampled);
         should_trace.then(|| {
             // An all-zero span id is invalid.
-            let id = worker.random().max(1).to_be_bytes();
+            let id = services.random().max(1).to_be_bytes();
             Box::new(Span { id, parent: incoming.map(|parent| parent.span_id), attempts: Vec::new() })
         })
     }

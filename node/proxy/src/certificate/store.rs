@@ -18,7 +18,7 @@ use super::{
     CertificateInfo,
     select::{Candidate, Kind, Rank, Request, Validity, rank},
 };
-use crate::{files::next_version, secret::Secret, tls::certificates};
+use crate::{certificate::chain, files::next_version, secret::Secret};
 
 /// A certificate with its name and its key.
 pub struct Entry {
@@ -79,7 +79,7 @@ impl Entry {
 
     /// The chain and the signing key; `None` if they cannot be used, which is logged once.
     pub fn key(&self) -> Option<&Arc<CertifiedKey>> {
-        let parse = || match certificates::parse(&self.name, &self.pem) {
+        let parse = || match chain::parse(&self.name, &self.pem) {
             Ok(key) => Some(Arc::new(key)),
             Err(error) => {
                 tracing::error!(certificate = self.name, error, "failed to load a certificate");

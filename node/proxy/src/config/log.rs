@@ -50,7 +50,7 @@ pub enum LogFormat {
 /// Destination of the lines of an access log.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LogTo {
-    /// Nothing is written. The last lines can be read with [`crate::Proxy::watch_log`].
+    /// Nothing is written. The last lines can be read with [`crate::proxy::Proxy::watch_log`].
     Nowhere,
     Stdout,
     /// A file that lines are appended to. It is reopened when it has been rotated or removed.

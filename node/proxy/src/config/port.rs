@@ -243,3 +243,10 @@ impl Default for TcpKeepalive {
         Self { idle: Duration::from_secs(10), interval: Duration::from_secs(75), count: 9 }
     }
 }
+
+/// Version of the PROXY protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum ProxyVersion {
+    V1,
+    V2,
+}

@@ -2,6 +2,8 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+pub use flotilla_http::h2::Http2Limits;
+
 /// Settings of the process-wide proxy; fixed for its lifetime.
 #[derive(Clone, Debug)]
 pub struct ProxyConfig {
@@ -14,7 +16,7 @@ pub struct ProxyConfig {
     /// Maximum number of open connections across all ports. Connections over the limit are closed immediately and counted.
     pub max_connections: usize,
     /// Maximum number of open connections from one client address across all ports. The limit does not apply to load
-    /// balancers: addresses in [`super::PortConfig::trusted_proxies`] or passed to [`crate::Proxy::set_balancer_addresses`].
+    /// balancers: addresses in [`super::PortConfig::trusted_proxies`] or passed to [`crate::proxy::Proxy::set_balancer_addresses`].
     pub max_connections_per_source: usize,
     /// Total number of open connections above which `max_connections_per_source` applies; 0 = always. Below it, a load
     /// balancer that was not configured as one is not limited.
@@ -82,45 +84,4 @@ pub enum NamesPolicy {
     /// Both generations are prepared, and the newest serving one gets the host name. For callers that number
     /// generations across all apps, and themselves ensure that no host name stays claimed twice.
     NewestGeneration,
-}
-
-/// Limits for one HTTP/2 connection from a client (RFC 9113 §6.5.2, §10.5). They are per process rather than per app,
-/// because SETTINGS are exchanged before the first request identifies the app.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Http2Limits {
-    /// Maximum number of concurrent streams.
-    pub streams: u32,
-    /// Initial flow-control window of one request's body, in bytes: how much the client may send before it is read.
-    /// Windows grow with the bandwidth-delay product, by up to an eighth of [`ProxyConfig::memory_budget`] in all.
-    pub stream_window_bytes: u32,
-    /// Initial flow-control window of all request bodies on the connection together, in bytes. Buffered data does not
-    /// count against it: `streams` and `stream_window_bytes` bound that.
-    pub connection_window_bytes: u32,
-    /// Maximum size of a request's header list, in bytes as RFC 9113 §6.5.2 counts them, including CONTINUATION frames.
-    pub header_list_bytes: u32,
-    /// Size of the header compression table (HPACK), in bytes.
-    pub header_table_bytes: u32,
-    /// Maximum number of streams that the client may reset within ten seconds; one more closes the connection. Each
-    /// request whose response has started, or that the client has waited for, allows one more reset.
-    pub resets: u32,
-    /// Maximum number of PING frames within ten seconds; one more closes the connection. PINGs that accompany data are
-    /// not counted, because clients use them to estimate bandwidth.
-    pub pings: u32,
-    /// Maximum number of SETTINGS frames within ten seconds; one more closes the connection.
-    pub settings: u32,
-}
-
-impl Default for Http2Limits {
-    fn default() -> Self {
-        Self {
-            streams: 100,
-            stream_window_bytes: 64 << 10,
-            connection_window_bytes: 1 << 20,
-            header_list_bytes: 64 << 10,
-            header_table_bytes: 4 << 10,
-            resets: 100,
-            pings: 100,
-            settings: 100,
-        }
-    }
 }

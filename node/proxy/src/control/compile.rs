@@ -7,23 +7,21 @@ use std::{
     sync::{Arc, Weak},
 };
 
+use sha2::{Digest as _, Sha256};
 use tokio_util::{
     sync::{CancellationToken, DropGuard},
     task::TaskTracker,
 };
 
-use sha2::{Digest as _, Sha256};
-
-use super::{PrepareError, port_keys};
+use super::{PrepareError, files::preflight::preflight, port_keys};
 use crate::{
-    Layers,
-    accept::listener_filters::{AccessRules, ListenerFilters},
     config::{
         AccessConfig, AppConfig, NamesPolicy, PoolConfig, Protocol, ProxyProtocol, RateKey, UpstreamProtocol,
     },
     generation::{
         filters::{Filter, Filters},
-        state::{Generation, Pool, UserCount},
+        layers::Layers,
+        state::{Generation, UserCount},
         stats::SharedStats,
     },
     group::Membership,
@@ -34,11 +32,14 @@ use crate::{
     },
     limit::{admission::ConnectionLimit, rate_limit::RateLimiter},
     net::{address::is_unix_socket, port_key::PortKey},
-    port::HostClaims,
+    port::{HostClaims, admit::AccessRules, listener_filters::ListenerFilters},
     tls::upstream::UpstreamTransport,
     upstream::{
-        Endpoint, Exclusions, PoolContext, Resolver, Upstream, Weights, balance::Strategies,
-        concurrency_limit::ConcurrencyLimits, conn_pool::LocalEndpoint,
+        Endpoint, Exclusions, PoolContext, Resolver, Upstream, Weights,
+        balance::Strategies,
+        concurrency_limit::ConcurrencyLimits,
+        conn_pool::LocalEndpoint,
+        pool::{Pool, RunningPool},
     },
     worker::Worker,
 };
@@ -73,23 +74,7 @@ impl Compiler<'_> {
     }
 }
 
-/// A pool whose targets are being resolved and health-checked. Generations of an app with the same settings share it.
-pub(crate) struct RunningPool {
-    app: Arc<str>,
-    name: String,
-    config: Arc<PoolConfig>,
-    transport: Option<Arc<UpstreamTransport>>,
-    pub(crate) upstream: Arc<Upstream>,
-    /// Stops the tasks once the last generation has released the pool.
-    _stop: DropGuard,
-}
-
 impl RunningPool {
-    /// Returns a worker's view of one of the endpoints.
-    pub(crate) fn endpoint(&self, worker: &Worker, endpoint: &Endpoint) -> Rc<LocalEndpoint> {
-        worker.endpoint(&self.app, endpoint, &self.config, self.transport.as_ref())
-    }
-
     /// Overrides target weights for new sessions and requests.
     pub(super) fn set_weights(&self, weights: &Arc<Weights>, compiler: &Compiler<'_>) {
         let _runtime_guard = compiler.runtime.enter();
@@ -218,7 +203,7 @@ pub(crate) fn check(
             "configuration is too large: {bytes} bytes, the limit is {COMPILED_BYTES_MAX}"
         ));
     }
-    crate::files::preflight(&config).map_err(PrepareError::Invalid)?;
+    preflight(&config).map_err(PrepareError::Invalid)?;
     let router = Arc::new(router(&config).map_err(PrepareError::Invalid)?);
     let filters = filters.get_or_start(&config, workers).map_err(PrepareError::Invalid)?;
     let claims = config.ports.iter().map(|port| HostClaims::of(&config, port)).collect();
@@ -403,4 +388,14 @@ fn start_pool(
     };
     let (app, config) = (Arc::clone(&config.app), Arc::new(pool.clone()));
     Ok(RunningPool { app, name: name.to_owned(), config, transport, upstream, _stop: stop.drop_guard() })
+}
+
+impl Generation {
+    /// Returns the generation as it was before it was prepared, so that it can be prepared again.
+    pub(crate) fn compiled(&self) -> Compiled {
+        let pools = self.pools.iter().map(|pool| (pool.name.to_string(), PoolConfig::clone(&pool.config)));
+        let config = AppConfig { pools: pools.collect(), ..self.config.clone() };
+        let (router, claims) = (Arc::clone(&self.router), Arc::clone(&self.host_claims));
+        Compiled { config, router, claims, filters: Arc::clone(&self.filters), digest: self.digest }
+    }
 }

@@ -3,7 +3,10 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use tokio_util::task::TaskTracker;
 
 use super::*;
-use crate::{Layers, generation::filters::Filters, upstream::balance::Strategies};
+use crate::{
+    generation::{filters::Filters, layers::Layers},
+    upstream::{balance::Strategies, pool::RunningPool},
+};
 
 static NO_SIGNERS: std::sync::LazyLock<crate::Signers> = std::sync::LazyLock::new(Default::default);
 const HORIZON: Duration = Duration::from_secs(64);

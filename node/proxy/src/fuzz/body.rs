@@ -6,15 +6,14 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
+use flotilla_http::h1::Framing;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::{
-    http::{
-        body::{BodyDecoder, BodyIo, BodyReader, BodySource, Framing},
-        read_buf::ReadBuffer,
-    },
+    http::body::{BodyDecoder, BodyReader, BodySource},
     metrics::LocalCounter,
-    runtime::buffers::ReadBufferPool,
+    net::body_io::BodyIo,
+    runtime::{buffers::ReadBufferPool, read_buf::ReadBuffer},
 };
 
 /// A connection that delivers its bytes in fixed-size reads.

@@ -1,12 +1,12 @@
 //! Fuzz target for parsing and forwarding HTTP request and response heads.
 
+use flotilla_http::{
+    h1::Framing,
+    head::{HEADER_COUNT_MAX, Head, builder::HeadBuilder},
+};
 use http::Method;
 
-use crate::http::{
-    body::Framing,
-    head::{HEADER_COUNT_MAX, Head},
-    headers::{self, BadRequest, ClientInfo, RequestOptions, ResponseOptions},
-};
+use crate::http::headers::{self, BadRequest, ClientInfo, RequestOptions, ResponseOptions};
 
 const MAX: usize = 64 * 1024;
 
@@ -55,20 +55,20 @@ fn check_request(bytes: &[u8], is_secure: bool) {
 fn check_header_list(bytes: &[u8]) {
     let mut lines = bytes.split(|byte| *byte == b'\n');
     let mut words = lines.next().unwrap_or_default().splitn(2, |byte| *byte == b' ');
-    let mut request = http::Request::builder()
-        .method(words.next().unwrap_or_default())
-        .uri(words.next().unwrap_or_default());
+    let (method, target) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+    let (mut head, mut cookies) = (Head::default(), Vec::new());
+    let mut builder = HeadBuilder::new(&mut head, &mut cookies, MAX);
+    builder.push_header(b":method", method);
+    builder.push_header(b":scheme", b"https");
+    builder.push_header(b":path", target);
     for line in lines {
         let (name, value) = line.split_at(line.iter().position(|byte| *byte == b':').unwrap_or(line.len()));
-        request = request.header(name, value.get(1..).unwrap_or_default());
+        builder.push_header(&name.to_ascii_lowercase(), value.get(1..).unwrap_or_default());
     }
-    let Ok((parts, ())) = request.body(()).map(http::Request::into_parts) else { return };
-    let mut head = Head::default();
-    if head.set_request_parts(&parts, bytes.len().is_multiple_of(2), MAX).is_err() {
+    if builder.finish(bytes.len().is_multiple_of(2)).is_err() {
         return;
     }
-    let path = parts.uri.path_and_query().map_or("", |path| path.as_str());
-    let line = format!("{} {path} HTTP/1.1", parts.method).into_bytes();
+    let line = [method, b" ", target, b" HTTP/1.1"].concat();
     let received = Message { line, fields: fields_of(&head) };
     check_forwarded(&mut head, &received, true);
 }

@@ -6,7 +6,8 @@ use rustls::server::Acceptor;
 
 use crate::{
     accept::client_hello::{HELLO_BYTES_MAX, PeekResult, peek},
-    net::proxy_protocol::{ParseOutcome, ProxyVersion, Tlvs, V2_BYTES_MAX, parse, write},
+    config::ProxyVersion,
+    net::proxy_protocol::{ParseOutcome, Tlvs, V2_BYTES_MAX, parse, write},
 };
 
 /// Checks that a PROXY header is complete at exactly one length and incomplete at all shorter ones, and that its

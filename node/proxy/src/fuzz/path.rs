@@ -2,12 +2,12 @@
 
 use std::sync::LazyLock;
 
+use flotilla_http::head::Head;
 use http::Method;
 
 use crate::{
     config::{PathMatch, RewriteConfig, RouteConfig},
     http::{
-        head::Head,
         path::{self, OriginalPath},
         rewrite::Rewrite,
         route::{PathConsumers, PathForm, RouteRequest, Router, SafePath},

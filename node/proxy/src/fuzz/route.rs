@@ -1,13 +1,13 @@
 //! Fuzz targets for compiled routes and their rule expressions.
 
+use flotilla_http::head::Head;
 use http::Method;
 use regex::bytes::RegexBuilder;
 
-use super::Choices;
 use crate::{
     config::{PathMatch, RouteConfig, StringMatch, ValueMatch},
+    fuzz::Choices,
     http::{
-        head::Head,
         headers::host_of,
         route::{PathForm, RouteRequest, Router},
     },

@@ -9,6 +9,7 @@ use crate::{
     generation::{state::WorkerConfig, stats::LocalStats},
     limit::admission::{ConnectionPermit, Permit, SourcePermit},
     metrics::{AppMetrics, PortMetrics},
+    net::close::CloseReason,
     runtime::clock::Expiry,
 };
 
@@ -26,29 +27,6 @@ pub(crate) struct AdmittedConnection {
 /// The permits that a connection holds: for the limits of the node, the app and the port and, if the app limits
 /// connections per client, for that limit.
 pub(crate) type ConnectionPermits = (ConnectionPermit, Permit, Permit, Option<Permit>, Option<SourcePermit>);
-
-/// The reason why a connection ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CloseReason {
-    Done,
-    /// The client reset the connection, or closed it in the middle of a message. Clients that only check whether the
-    /// port is open do that.
-    ClientReset,
-    /// The target or this proxy aborted the connection.
-    Aborted,
-    Idle,
-    Cut,
-    NoTarget,
-}
-
-impl From<Expiry> for CloseReason {
-    fn from(expired: Expiry) -> CloseReason {
-        match expired {
-            Expiry::Deadline => CloseReason::Idle,
-            Expiry::Aborted => CloseReason::Cut,
-        }
-    }
-}
 
 impl AdmittedConnection {
     pub(crate) fn new(config: &WorkerConfig, permits: ConnectionPermits) -> AdmittedConnection {
@@ -106,10 +84,4 @@ impl Drop for AdmittedConnection {
             CloseReason::NoTarget => self.app_metrics.closed_no_target.inc(),
         }
     }
-}
-
-/// Makes the next close send a TCP RST, so that the peer cannot mistake it for a clean shutdown.
-pub(crate) fn reset_on_close(stream: &impl AsFd) {
-    // This fails only if the peer has closed already.
-    let _closed = SockRef::from(stream).set_linger(Some(Duration::ZERO));
 }

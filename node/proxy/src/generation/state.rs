@@ -14,13 +14,12 @@ use std::{
     },
 };
 
+use flotilla_http::head::Head;
 use metrics::Counter;
 
 use crate::{
-    accept::listener_filters::{AccessRules, ListenerFilters},
     access_log,
     config::{AppConfig, CheckKind, HashOn, MetricsDetail, PoolConfig, PortConfig, Protocol},
-    control::Compiled,
     generation::{
         filters::Filter,
         layers::Next,
@@ -31,19 +30,20 @@ use crate::{
         auth::{Auth, AuthPools},
         direct_response::Redirect,
         filter::LocalFilter,
-        head::Head,
         headers::{self, ClientInfo},
         route::Router,
     },
     limit::{admission::ConnectionLimit, rate_limit::RateLimiter},
     metrics::{AppMetrics, AuthMetrics, PortMetrics, TlsMetrics, UdpMetrics},
-    port::{HostClaims, ListenerState},
+    port::{HostClaims, ListenerState, admit::AccessRules, listener_filters::ListenerFilters},
     tls::{Tls, upstream::UpstreamTransport},
     upstream::{
         self, EndpointSet, Upstream,
         balance::{Balance, Candidates},
         concurrency_limit::{ConcurrencyLimits, Permit, PoolLimits, Semaphore, WaitQueue, pick_spillover},
         conn_pool::LocalEndpoint,
+        connect::PendingQueue,
+        pool::{LocalPool, Pool},
         retry,
     },
     worker::Worker,
@@ -84,23 +84,6 @@ pub(crate) struct Generation {
     /// The host names that the app claims on each port, in the order of `config.ports`.
     pub(crate) host_claims: Arc<[HostClaims]>,
     pub(crate) filters: Arc<[Arc<Filter>]>,
-}
-
-pub(crate) struct Pool {
-    pub(crate) name: Box<str>,
-    pub(crate) upstream: Arc<Upstream>,
-    pub(crate) config: Arc<PoolConfig>,
-    pub(crate) transport: Option<Arc<UpstreamTransport>>,
-}
-
-impl Generation {
-    /// Returns the generation as it was before it was prepared, so that it can be prepared again.
-    pub(crate) fn compiled(&self) -> Compiled {
-        let pools = self.pools.iter().map(|pool| (pool.name.to_string(), PoolConfig::clone(&pool.config)));
-        let config = AppConfig { pools: pools.collect(), ..self.config.clone() };
-        let (router, claims) = (Arc::clone(&self.router), Arc::clone(&self.host_claims));
-        Compiled { config, router, claims, filters: Arc::clone(&self.filters), digest: self.digest }
-    }
 }
 
 /// Number of sessions, requests and tunnels that use a generation: one counter per worker, each with a single writer.
@@ -179,16 +162,36 @@ pub(crate) struct LocalGeneration {
 }
 
 impl LocalGeneration {
+    pub(crate) fn pending_queue(&self) -> PendingQueue<'_> {
+        PendingQueue {
+            limits: &self.generation.config.limits,
+            concurrency: self.generation.concurrency_limits.as_ref(),
+            metrics: &self.metrics,
+        }
+    }
+
     pub(crate) fn log_source(&self) -> &Arc<access_log::LogSource> {
-        self.log.get_or_init(|| Arc::new(access_log::LogSource::new(&self.generation)))
+        self.log.get_or_init(|| {
+            Arc::new(access_log::LogSource::new(&self.generation.config, self.generation.router.names()))
+        })
     }
 
     pub(crate) fn new(worker: &Worker, generation: &Arc<Generation>) -> LocalGeneration {
-        let pools = generation.pools.iter().map(|pool| LocalPool::new(worker, generation, pool)).collect();
+        let limits = generation.concurrency_limits.as_deref();
+        let local = |pool| {
+            LocalPool::new(
+                pool,
+                &generation.config,
+                limits,
+                &worker.shared.strategies,
+                Rc::clone(&worker.apps),
+            )
+        };
+        let pools = generation.pools.iter().map(local).collect();
         LocalGeneration {
             generation: Arc::clone(generation),
             pools,
-            metrics: worker.app_metrics(&generation.config.app),
+            metrics: worker.apps.metrics(worker, &generation.config.app),
             auth_metrics: generation
                 .auth
                 .as_ref()
@@ -203,187 +206,6 @@ impl LocalGeneration {
             log: OnceCell::new(),
         }
     }
-}
-
-/// One worker's view of a pool: the published endpoints with the worker's own counters and load balancer.
-pub(crate) struct LocalPool {
-    upstream: Arc<Upstream>,
-    pub(crate) app: Arc<str>,
-    pub(crate) config: Arc<PoolConfig>,
-    transport: Option<Arc<UpstreamTransport>>,
-    balance: Box<dyn Balance>,
-    /// Whether the strategy needs the response times of endpoints.
-    pub(crate) tracks_latency: bool,
-    /// Whether the app records request outcomes per target.
-    pub(crate) has_target_metrics: bool,
-    wants_key: bool,
-    limits: Option<EndpointLimits>,
-    view: RefCell<Rc<EndpointView>>,
-}
-
-/// Limits on concurrent requests and sessions per endpoint of a pool; 0 = no limit.
-struct EndpointLimits {
-    pool: Arc<PoolLimits>,
-    /// Concurrency at or above which other endpoints are preferred.
-    soft: usize,
-    hard: usize,
-}
-
-/// The reason why no endpoint was chosen.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PickError {
-    NoEndpoint,
-    /// Every endpoint is at its concurrency limit.
-    AtCapacity,
-}
-
-/// A published set of endpoints, with this worker's state for each at the same index.
-pub(crate) struct EndpointView {
-    pub(crate) set: Arc<EndpointSet>,
-    pub(crate) endpoints: Vec<Rc<LocalEndpoint>>,
-    /// Requests and sessions in progress at each endpoint, across all workers; empty if they are not limited.
-    semaphores: Vec<Arc<Semaphore>>,
-}
-
-impl LocalPool {
-    fn new(worker: &Worker, generation: &Generation, pool: &Pool) -> LocalPool {
-        let balance = worker.shared.strategies.get(&pool.config.balance.strategy);
-        let balance = balance.expect("the strategy was looked up when the generation was compiled");
-        let limits = &generation.config.limits;
-        let bounds = generation
-            .concurrency_limits
-            .as_ref()
-            .filter(|_| limits.target_soft > 0 || limits.target_hard > 0);
-        LocalPool {
-            limits: bounds.map(|concurrency_limits| EndpointLimits {
-                pool: concurrency_limits.pool(&pool.name),
-                soft: limits.target_soft,
-                hard: limits.target_hard,
-            }),
-            upstream: Arc::clone(&pool.upstream),
-            app: Arc::clone(&generation.config.app),
-            config: Arc::clone(&pool.config),
-            tracks_latency: balance.wants_latency(),
-            has_target_metrics: generation.config.metrics >= MetricsDetail::Target,
-            wants_key: balance.wants_key(),
-            balance,
-            transport: pool.transport.clone(),
-            view: RefCell::new(Rc::new(EndpointView {
-                set: Arc::default(),
-                endpoints: Vec::new(),
-                semaphores: Vec::new(),
-            })),
-        }
-    }
-
-    /// Returns the current endpoints. A session keeps one view over all its attempts, so that its indexes stay valid.
-    pub(crate) fn view(&self, worker: &Worker) -> Rc<EndpointView> {
-        let set = self.upstream.set().load();
-        let mut view = self.view.borrow_mut();
-        if !Arc::ptr_eq(&view.set, &set) {
-            let local =
-                |endpoint| worker.endpoint(&self.app, endpoint, &self.config, self.transport.as_ref());
-            let endpoints = set.endpoints.iter().map(local).collect();
-            let semaphores = match &self.limits {
-                None => Vec::new(),
-                Some(bounds) => set.endpoints.iter().map(|one| bounds.pool.semaphore(&one.address)).collect(),
-            };
-            *view = Rc::new(EndpointView { set: Arc::clone(&set), endpoints, semaphores });
-        }
-        Rc::clone(&view)
-    }
-
-    /// Returns the `Host` for a request without one: the host of the HTTP health check, or else the first target as
-    /// configured.
-    pub(crate) fn default_host(&self) -> &str {
-        let checked = match &self.config.check.kind {
-            CheckKind::Http { host, .. } => host.as_deref(),
-            CheckKind::None | CheckKind::Tcp | CheckKind::Udp { .. } | CheckKind::Grpc { .. } => None,
-        };
-        let target = || self.config.targets.first().map(|target| target.address.as_str());
-        let host = checked.or_else(target).unwrap_or_default();
-        // The port is a part of the host unless it is the default port of the scheme (RFC 9110 §7.2).
-        let host = host.strip_suffix(":80").unwrap_or(host);
-        // A Unix socket path or a service name is not a valid host.
-        if headers::is_host(host.as_bytes()) { host } else { "localhost" }
-    }
-
-    /// Returns the property to hash, if the strategy hashes.
-    pub(crate) fn hash_on(&self) -> Option<&HashOn> {
-        self.wants_key.then_some(&self.config.balance.hash_on)
-    }
-
-    /// Returns the queue of requests and sessions that wait for capacity in this pool.
-    pub(crate) fn wait_queue(&self) -> Option<&Arc<WaitQueue>> {
-        self.limits.as_ref().map(|bounds| &bounds.pool.queue)
-    }
-
-    /// Picks an endpoint that was not tried yet, and acquires a permit for it if concurrency is limited.
-    pub(crate) fn pick(
-        &self,
-        worker: &Worker,
-        view: &EndpointView,
-        key: Option<u64>,
-        tried: &[u32],
-    ) -> Result<(u32, Option<Permit>), PickError> {
-        let random = worker.random();
-        let chosen = self.strategy_pick(worker, view, key, tried, random).ok_or(PickError::NoEndpoint)?;
-        let Some(&EndpointLimits { soft, hard, .. }) = self.limits.as_ref() else {
-            return Ok((chosen, None));
-        };
-        let take = |endpoint: u32, max| {
-            let permit = view.semaphores[endpoint as usize].try_acquire(max)?;
-            Some((endpoint, Some(permit)))
-        };
-        let in_use = |endpoint: u32| view.semaphores[endpoint as usize].in_use();
-        let preferred_max = if soft == 0 || hard != 0 && soft > hard { hard } else { soft };
-        for max in [preferred_max, hard] {
-            if let Some(taken) = take(chosen, max) {
-                return Ok(taken);
-            }
-            let start = key.unwrap_or(random);
-            while let Some(other) = pick_spillover(&view.set.available, in_use, max, tried, start) {
-                // Another worker may have taken the last permit in the meantime.
-                if let Some(taken) = take(other, max) {
-                    return Ok(taken);
-                }
-            }
-        }
-        let reserve = view.set.reserve.iter().filter(|endpoint| !tried.contains(endpoint));
-        reserve.copied().find_map(|endpoint| take(endpoint, hard)).ok_or(PickError::AtCapacity)
-    }
-
-    /// Acquires a permit for this endpoint, if concurrency is limited.
-    pub(crate) fn acquire_permit(
-        &self,
-        view: &EndpointView,
-        endpoint: u32,
-    ) -> Result<Option<Permit>, PickError> {
-        let Some(bounds) = &self.limits else { return Ok(None) };
-        view.semaphores[endpoint as usize].try_acquire(bounds.hard).map(Some).ok_or(PickError::AtCapacity)
-    }
-
-    fn strategy_pick(
-        &self,
-        worker: &Worker,
-        view: &EndpointView,
-        key: Option<u64>,
-        tried: &[u32],
-        random: u64,
-    ) -> Option<u32> {
-        let now = worker.clock.now();
-        let pending = |endpoint: usize| view.endpoints[endpoint].pending();
-        let latency = |endpoint: usize| view.endpoints[endpoint].latency(now);
-        let set = &*view.set;
-        let candidates = Candidates { set, pending: &pending, latency: &latency, key, tried, random };
-        self.balance.pick(&candidates).or_else(|| pick_reserve(set, tried, random))
-    }
-}
-
-/// Picks an untried reserve endpoint (a backup, or one in another zone). Used when no other endpoint is left.
-fn pick_reserve(set: &EndpointSet, tried: &[u32], random: u64) -> Option<u32> {
-    let (before, from) = set.reserve.split_at(upstream::scale_to(random, set.reserve.len()));
-    from.iter().chain(before).copied().find(|endpoint| !tried.contains(endpoint))
 }
 
 /// The generation that a port serves at the moment, with the settings of the port.

@@ -6,7 +6,11 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use tokio_util::{sync::CancellationToken, sync::DropGuard, task::TaskTracker};
+use flotilla_http::head::Head;
+use tokio_util::{
+    sync::{CancellationToken, DropGuard},
+    task::TaskTracker,
+};
 
 use super::{
     connection::{Connection, Downstream},
@@ -14,7 +18,6 @@ use super::{
     direct_response::LocalResponse,
     error::ProxyError,
     forward::RequestBuffers,
-    head::Head,
     headers::{BadRequest, ClientInfo},
 };
 use crate::{

@@ -2,15 +2,20 @@
 //!
 //! Bodies are never buffered in full. Each direction uses one pooled buffer, and the next read waits until all data of
 //! the previous one is written. Chunks are decoded and re-encoded, so two parsers cannot disagree about their
-//! boundaries. Request chunks are parsed strictly; response chunks may end their lines with a bare LF.
+//! boundaries.
 
 use std::{
     io::{self, IoSlice},
-    ops::Range,
+    ops::{Deref, DerefMut, Range},
     pin::Pin,
     task::{Context, Poll, ready},
 };
 
+use flotilla_http::{
+    h1::{self, BodyError, Framing},
+    head::{self, protected::ProtectedNames},
+    pool::{Recycle, take_cleared},
+};
 use memchr::{memchr, memchr_iter};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -18,77 +23,24 @@ use tokio::{
 };
 
 use super::{
-    disconnect::{self, DisconnectWatch, Disconnected},
-    head::{self, protected::ProtectedNames},
+    disconnect::{self, DisconnectWatch},
     headers,
-    read_buf::ReadBuffer,
     splice::{self, RemainingBody},
 };
 use crate::{
     metrics::LocalCounter,
-    net::stream::Stream,
-    runtime::{
-        buffers::{ReadBufferPool, Recycle, take_cleared},
-        pipe::Pipe,
+    net::{
+        body_io::{BodyIo, Disconnected, watch_for_reset},
+        stream::Stream,
     },
+    runtime::{buffers::ReadBufferPool, pipe::Pipe, read_buf::ReadBuffer},
     tcp::socket::LazySocket,
 };
 
-/// Longest chunk-size line, including extensions, in bytes. Known extensions take about a hundred.
-const CHUNK_LINE_MAX: usize = 1024;
-/// Largest trailer section of a body, in bytes.
-const TRAILER_BYTES_MAX: usize = 16 * 1024;
-/// Maximum number of trailers per body.
-const TRAILERS_MAX: usize = 100;
 /// Largest piece of a body that is copied after the preceding head or chunk size, so that both are sent in one plain
 /// write. A larger piece is written in place: a vectored write costs the kernel about as much as copying this many
 /// bytes.
 const COPY_MAX: usize = 4 * 1024;
-
-/// The connection or stream that carries a body: either an HTTP/1 byte stream, or an HTTP/2 or HTTP/3 stream, whose
-/// frames delimit the body.
-pub(crate) trait BodyIo: AsyncRead + AsyncWrite + Unpin {
-    /// Whether bodies are carried in HTTP/2 or HTTP/3 frames instead of an HTTP/1 byte stream.
-    fn is_framed(&self) -> bool {
-        false
-    }
-    /// Sends some of `bytes`, and returns how many. If the third argument is `Some`, these are the last bytes of the
-    /// body, and it holds the trailers as header lines.
-    fn poll_send_frame(
-        &mut self,
-        cx: &mut Context<'_>,
-        bytes: &[u8],
-        _: Option<&[u8]>,
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(self).poll_write(cx, bytes)
-    }
-    /// Writes some of the final bytes before the connection is closed, and returns how many.
-    fn poll_write_last(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(self).poll_write(cx, bytes)
-    }
-    /// Appends the trailers of a framed body to the vector, as header lines.
-    fn take_trailers(&mut self, _: &mut Vec<u8>) {}
-    /// Ready once the peer of a framed stream has stopped waiting for data.
-    fn poll_peer_closed(&mut self, _: &mut Context<'_>) -> Poll<()> {
-        Poll::Pending
-    }
-    /// Whether there is a TCP socket that bytes may be written to directly.
-    fn is_plain_tcp(&self) -> bool {
-        self.plain_tcp().is_some()
-    }
-    /// The TCP socket, if bytes may be written to it directly; `None` with TLS or HTTP/2.
-    fn plain_tcp(&self) -> Option<&TcpStream> {
-        None
-    }
-    /// Ready once the connection is registered with the runtime, so that a disconnect of the peer can be detected.
-    fn poll_registered(&mut self, _: &mut Context<'_>) -> Poll<()> {
-        Poll::Ready(())
-    }
-    /// Returns a future that completes when a half-closed client disconnects. `None`: that cannot be detected.
-    fn watch_disconnect(&self) -> Option<Disconnected> {
-        None
-    }
-}
 
 impl BodyIo for LazySocket {
     #[cfg(target_os = "linux")]
@@ -112,43 +64,8 @@ impl BodyIo for LazySocket {
     }
 
     fn watch_disconnect(&self) -> Option<Disconnected> {
-        disconnect::watch_for_reset(self.register().ok()?)
+        watch_for_reset(self.register().ok()?)
     }
-}
-
-impl BodyIo for Stream {
-    fn plain_tcp(&self) -> Option<&TcpStream> {
-        match self {
-            Stream::Plain(stream) => Some(stream),
-            Stream::Tls(_) => None,
-        }
-    }
-
-    fn watch_disconnect(&self) -> Option<Disconnected> {
-        disconnect::watch_for_reset(self.tcp())
-    }
-}
-
-/// How the end of a body is determined.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Framing {
-    Length(u64),
-    Chunked,
-    /// The body ends with the connection, or with the last of its frames.
-    UntilClose,
-}
-
-/// Why reading a body failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum BodyError {
-    /// The sender closed or reset the connection in the middle of the body.
-    Incomplete,
-    /// The framing of the body is malformed.
-    Framing,
-    /// The body is larger than the app allows.
-    TooLarge,
-    /// A filter has aborted the request.
-    Filter,
 }
 
 /// A stream of decoded body bytes, without framing.
@@ -171,211 +88,63 @@ pub(crate) trait BodySource {
     fn trailers(&self) -> &[u8];
 }
 
-/// The decoding state of an incoming body.
+/// The state of an incoming body: its decoder, and whether its sender is still connected.
 #[derive(Default)]
 pub(crate) struct BodyDecoder {
-    state: DecodeState,
-    line_ends: LineEnds,
-    /// The range of decoded bytes in the read buffer. Bytes that are not yet decoded follow it.
-    decoded: Range<usize>,
-    trailers: Vec<u8>,
-    /// Names that are removed from the trailers; `None` for a response.
-    protected: Option<ProtectedNames>,
-    /// Bytes of the body read so far.
-    bytes: u64,
-    /// Largest body, in bytes.
-    bytes_max: u64,
-    /// Whether the sender of the body is still connected.
+    decoder: h1::Decoder,
     pub(super) sender: DisconnectWatch,
-}
-
-/// The line endings that chunked framing may use.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum LineEnds {
-    #[default]
-    Crlf,
-    /// Also accepts a bare LF. nginx and HAProxy accept that from upstreams, so some upstreams send it.
-    CrlfOrLf,
-}
-
-/// The part of a body that the decoder expects next.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum DecodeState {
-    #[default]
-    Done,
-    /// This many bytes remain of a body of known length.
-    Length(u64),
-    ChunkSize,
-    /// This many bytes remain of the current chunk.
-    Chunk(u64),
-    /// The line ending after a chunk.
-    ChunkEnd,
-    Trailers,
-    UntilClose,
 }
 
 impl Recycle for BodyDecoder {
     fn recycle(&mut self) {
-        *self = BodyDecoder { trailers: take_cleared(&mut self.trailers), ..BodyDecoder::default() };
+        let BodyDecoder { decoder, sender } = self;
+        decoder.recycle();
+        *sender = DisconnectWatch::default();
+    }
+}
+
+impl Deref for BodyDecoder {
+    type Target = h1::Decoder;
+
+    fn deref(&self) -> &h1::Decoder {
+        &self.decoder
+    }
+}
+
+impl DerefMut for BodyDecoder {
+    fn deref_mut(&mut self) -> &mut h1::Decoder {
+        &mut self.decoder
     }
 }
 
 impl BodyDecoder {
-    /// Starts decoding a new body. `bytes_max`: the size limit, in bytes; 0 = no limit.
+    /// Starts a request body. `bytes_max`: the size limit, in bytes; 0 = no limit.
     pub(crate) fn begin(&mut self, framing: Framing, bytes_max: u64) {
-        let state = match framing {
-            Framing::Length(0) => DecodeState::Done,
-            Framing::Length(bytes) => DecodeState::Length(bytes),
-            Framing::Chunked => DecodeState::ChunkSize,
-            Framing::UntilClose => DecodeState::UntilClose,
-        };
-        let bytes_max = if bytes_max == 0 { u64::MAX } else { bytes_max };
-        *self = BodyDecoder {
-            state,
-            bytes_max,
-            trailers: take_cleared(&mut self.trailers),
-            ..BodyDecoder::default()
-        };
+        self.sender = DisconnectWatch::default();
+        self.decoder.begin(framing, bytes_max);
     }
 
-    /// Like [`BodyDecoder::begin`], but for a response body, whose chunk lines may end with a bare LF.
+    /// Starts a response body.
     pub(crate) fn begin_response(&mut self, framing: Framing, bytes_max: u64) {
-        self.begin(framing, bytes_max);
-        self.line_ends = LineEnds::CrlfOrLf;
-    }
-
-    /// Removes these names from the trailers of a request, whether those have arrived yet or not.
-    pub(crate) fn protect_trailers(&mut self, names: ProtectedNames) {
-        self.protected = Some(names);
-        self.filter_trailers();
-    }
-
-    fn filter_trailers(&mut self) {
-        if let Some(protected) = self.protected.as_ref().filter(|_| !self.trailers.is_empty()) {
-            protected.remove_from(&mut self.trailers);
-        }
-    }
-
-    /// Reads a body of known length up to the end of its stream, since trailers may follow. The HTTP/2 or HTTP/3 layer
-    /// checks the length.
-    pub(crate) fn read_until_end_stream(&mut self) {
-        if let DecodeState::Length(_) = self.state {
-            self.state = DecodeState::UntilClose;
-        }
-    }
-
-    /// Whether the whole body has been read, though not necessarily consumed.
-    pub(crate) fn is_done(&self) -> bool {
-        self.state == DecodeState::Done
-    }
-
-    /// Bytes of the body read so far.
-    pub(crate) fn bytes(&self) -> u64 {
-        self.bytes
-    }
-
-    /// How many bytes remain of a body of known length; 0 for other bodies.
-    pub(crate) fn remaining(&self) -> u64 {
-        match self.state {
-            DecodeState::Length(remaining) => remaining,
-            DecodeState::Done
-            | DecodeState::ChunkSize
-            | DecodeState::Chunk(_)
-            | DecodeState::ChunkEnd
-            | DecodeState::Trailers
-            | DecodeState::UntilClose => 0,
-        }
-    }
-
-    /// Accounts for `n` body bytes that were spliced, bypassing the decoder.
-    pub(crate) fn record_spliced(&mut self, n: u64) {
-        if let DecodeState::Length(remaining) = self.state {
-            self.state = if remaining == n { DecodeState::Done } else { DecodeState::Length(remaining - n) };
-            self.bytes += n;
-        }
+        self.sender = DisconnectWatch::default();
+        self.decoder.begin_response(framing, bytes_max);
     }
 
     /// Discards the buffered part of the body. Returns `true` if that was all of it.
     pub(crate) fn discard_buffered(&mut self, read_buf: &mut ReadBuffer) -> bool {
-        while self.state != DecodeState::Done && !read_buf.is_empty() {
+        while !self.is_done() && !read_buf.is_empty() {
             let before = read_buf.start;
-            self.decoded = 0..0;
+            self.decoder.consume(self.decoder.decoded().len());
             if self.decode(read_buf).is_err() || read_buf.start == before {
                 return false;
             }
         }
-        self.state == DecodeState::Done
+        self.is_done()
     }
 
-    /// Decodes the buffered bytes in place, so that the body data is contiguous afterwards.
     fn decode(&mut self, read_buf: &mut ReadBuffer) -> Result<(), BodyError> {
-        debug_assert!(self.decoded.is_empty(), "previously decoded bytes have not been consumed");
         let ReadBuffer { buffer: Some(buffer), start } = read_buf else { return Ok(()) };
-        let buffer: &mut [u8] = buffer;
-        let end = buffer.len();
-        self.decoded = *start..*start;
-        while *start < end {
-            match self.state {
-                DecodeState::Done => break,
-                DecodeState::UntilClose => self.take_data(buffer, start, end, u64::MAX),
-                DecodeState::Length(remaining) => {
-                    let remaining = remaining - self.take_data(buffer, start, end, remaining);
-                    self.state =
-                        if remaining == 0 { DecodeState::Done } else { DecodeState::Length(remaining) };
-                    0
-                }
-                DecodeState::Chunk(remaining) => {
-                    let remaining = remaining - self.take_data(buffer, start, end, remaining);
-                    self.state =
-                        if remaining == 0 { DecodeState::ChunkEnd } else { DecodeState::Chunk(remaining) };
-                    0
-                }
-                DecodeState::ChunkEnd => {
-                    *start += match buffer[*start..end] {
-                        [b'\r', b'\n', ..] => 2,
-                        [b'\r'] => break,
-                        [b'\n', ..] if self.line_ends == LineEnds::CrlfOrLf => 1,
-                        _ => return Err(BodyError::Framing),
-                    };
-                    self.state = DecodeState::ChunkSize;
-                    0
-                }
-                DecodeState::ChunkSize => {
-                    let Some((size, used)) = parse_chunk_size(&buffer[*start..end], self.line_ends)? else {
-                        break;
-                    };
-                    *start += used;
-                    self.state = if size == 0 { DecodeState::Trailers } else { DecodeState::Chunk(size) };
-                    0
-                }
-                DecodeState::Trailers => {
-                    let Some(used) =
-                        parse_trailers(&buffer[*start..end], self.line_ends, &mut self.trailers)?
-                    else {
-                        break;
-                    };
-                    self.filter_trailers();
-                    *start += used;
-                    self.state = DecodeState::Done;
-                    0
-                }
-            };
-        }
-        if self.bytes > self.bytes_max { Err(BodyError::TooLarge) } else { Ok(()) }
-    }
-
-    /// Appends up to `max` bytes of body data to the decoded range, moving them if needed. Returns how many.
-    fn take_data(&mut self, buffer: &mut [u8], start: &mut usize, end: usize, max: u64) -> u64 {
-        let n = usize::try_from(max).map_or(end - *start, |max| max.min(end - *start));
-        if self.decoded.is_empty() {
-            self.decoded = *start..*start + n;
-        } else {
-            buffer.copy_within(*start..*start + n, self.decoded.end);
-            self.decoded.end += n;
-        }
-        *start += n;
-        self.bytes += n as u64;
-        n as u64
+        self.decoder.decode(buffer, start)
     }
 }
 
@@ -392,7 +161,7 @@ pub(crate) struct BodyReader<'a, R> {
 impl<R> BodyReader<'_, R> {
     /// Returns the read buffer to its pool if it holds no unconsumed bytes.
     pub(super) fn release(&mut self) {
-        if self.decoder.decoded.is_empty() {
+        if self.decoder.decoded().is_empty() {
             self.read_buf.release_if_empty(self.buffers);
         }
     }
@@ -401,12 +170,12 @@ impl<R> BodyReader<'_, R> {
 impl<R: BodyIo> BodySource for BodyReader<'_, R> {
     fn poll_bytes(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
         loop {
-            if !self.decoder.decoded.is_empty() || self.decoder.is_done() {
+            if !self.decoder.decoded().is_empty() || self.decoder.is_done() {
                 return Poll::Ready(Ok(()));
             }
             if !self.read_buf.is_empty() {
                 self.decoder.decode(self.read_buf)?;
-                if !self.decoder.decoded.is_empty() || self.decoder.is_done() {
+                if !self.decoder.decoded().is_empty() || self.decoder.is_done() {
                     return Poll::Ready(Ok(()));
                 }
                 if self.read_buf.is_full() {
@@ -415,19 +184,17 @@ impl<R: BodyIo> BodySource for BodyReader<'_, R> {
                 }
             }
             match ready!(self.read_buf.poll_fill(cx, self.buffers, self.io)) {
-                Ok(0) if self.decoder.state == DecodeState::UntilClose => {
-                    self.decoder.state = DecodeState::Done;
-                    self.io.take_trailers(&mut self.decoder.trailers);
-                    self.decoder.filter_trailers();
+                Ok(0) if self.decoder.is_close_delimited() => {
+                    self.decoder.finish(|trailers| self.io.take_trailers(trailers))
                 }
                 Ok(n) if n > 0 => self.received.add(n as u64),
                 // Many servers close a TLS connection without close_notify.
                 Err(error)
                     if error.kind() == io::ErrorKind::UnexpectedEof
-                        && self.decoder.state == DecodeState::UntilClose
+                        && self.decoder.is_close_delimited()
                         && !self.io.is_framed() =>
                 {
-                    self.decoder.state = DecodeState::Done;
+                    self.decoder.finish(|_| ());
                 }
                 ended => {
                     self.decoder.sender = DisconnectWatch::from_last_read(&ended);
@@ -439,13 +206,13 @@ impl<R: BodyIo> BodySource for BodyReader<'_, R> {
 
     fn bytes(&self) -> &[u8] {
         match &self.read_buf.buffer {
-            Some(buffer) if !self.decoder.decoded.is_empty() => &buffer[self.decoder.decoded.clone()],
+            Some(buffer) if !self.decoder.decoded().is_empty() => &buffer[self.decoder.decoded()],
             Some(_) | None => &[],
         }
     }
 
     fn consume(&mut self, n: usize) {
-        self.decoder.decoded.start += n;
+        self.decoder.consume(n);
     }
 
     fn is_end(&self) -> bool {
@@ -454,7 +221,7 @@ impl<R: BodyIo> BodySource for BodyReader<'_, R> {
 
     fn should_splice(&self) -> bool {
         self.read_buf.is_empty()
-            && self.decoder.decoded.is_empty()
+            && self.decoder.decoded().is_empty()
             && self.decoder.remaining() >= splice::BYTES_MIN
             && self.io.is_plain_tcp()
     }
@@ -464,76 +231,8 @@ impl<R: BodyIo> BodySource for BodyReader<'_, R> {
     }
 
     fn trailers(&self) -> &[u8] {
-        &self.decoder.trailers
+        self.decoder.trailers()
     }
-}
-
-/// Parses a chunk-size line (RFC 9112 §7.1). Returns the chunk size and the length of the line. Chunk extensions are
-/// hop-by-hop and are dropped.
-fn parse_chunk_size(bytes: &[u8], line_ends: LineEnds) -> Result<Option<(u64, usize)>, BodyError> {
-    let Some(end) = memchr(b'\n', &bytes[..bytes.len().min(CHUNK_LINE_MAX)]) else {
-        return if bytes.len() < CHUNK_LINE_MAX { Ok(None) } else { Err(BodyError::Framing) };
-    };
-    let line = match &bytes[..end] {
-        [line @ .., b'\r'] => line,
-        // After an extension, the sender may have meant the LF as part of the extension.
-        line if line_ends == LineEnds::CrlfOrLf && !line.contains(&b';') => line,
-        _ => return Err(BodyError::Framing),
-    };
-    let digits = line.iter().position(|byte| !byte.is_ascii_hexdigit()).unwrap_or(line.len());
-    let (size, extensions) = line.split_at(digits);
-    let is_extension = |rest: &[u8]| rest.is_empty() || rest[0] == b';';
-    let is_text = |byte: &u8| *byte >= b' ' && *byte != 0x7f || *byte == b'\t';
-    // At most sixteen digits fit into 64 bits, and a parser that uses a signed integer has one bit less.
-    if size.is_empty()
-        || size.len() > 16
-        || size.len() == 16 && size[0] > b'7'
-        || !is_extension(extensions.trim_ascii_start())
-        || !extensions.iter().all(is_text)
-    {
-        return Err(BodyError::Framing);
-    }
-    let digit = |byte: &u8| char::from(*byte).to_digit(16).map_or(0, u64::from);
-    Ok(Some((size.iter().fold(0, |size, byte| size << 4 | digit(byte)), end + 1)))
-}
-
-/// Parses the trailer section, and writes the trailers that may be forwarded to `out`. Returns the length of the
-/// section once it is complete.
-fn parse_trailers(bytes: &[u8], line_ends: LineEnds, out: &mut Vec<u8>) -> Result<Option<usize>, BodyError> {
-    if bytes.starts_with(b"\r\n") {
-        return Ok(Some(2));
-    }
-    let Some(length) = trailers_length(bytes, line_ends)? else { return Ok(None) };
-    let section = &bytes[..length];
-    let mut fields = [httparse::EMPTY_HEADER; TRAILERS_MAX];
-    match httparse::parse_headers(section, &mut fields) {
-        Ok(httparse::Status::Complete((used, fields))) if used == section.len() => {
-            for field in fields
-                .iter()
-                .filter(|field| headers::is_allowed_in_trailers(head::header_kind(field.name.as_bytes())))
-            {
-                head::header_lines::write_line(field.name.as_bytes(), field.value, out);
-            }
-            Ok(Some(section.len()))
-        }
-        Ok(_) | Err(_) => Err(BodyError::Framing),
-    }
-}
-
-/// Returns the length of a trailer section, once its terminating empty line has arrived.
-fn trailers_length(bytes: &[u8], line_ends: LineEnds) -> Result<Option<usize>, BodyError> {
-    let mut start = 0;
-    for end in memchr_iter(b'\n', &bytes[..bytes.len().min(TRAILER_BYTES_MAX)]) {
-        let line = &bytes[start..end];
-        if line_ends == LineEnds::Crlf && !line.ends_with(b"\r") {
-            return Err(BodyError::Framing);
-        }
-        if matches!(line, b"" | b"\r") {
-            return Ok(Some(end + 1));
-        }
-        start = end + 1;
-    }
-    if bytes.len() < TRAILER_BYTES_MAX { Ok(None) } else { Err(BodyError::Framing) }
 }
 
 /// The framing of an outgoing body.

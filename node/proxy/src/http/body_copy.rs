@@ -5,21 +5,24 @@ use std::{
     task::{Context, Poll, ready},
 };
 
+use flotilla_http::h1::BodyError;
 use tokio::io::AsyncWrite as _;
 
 use super::{
-    body::{BodyDecoder, BodyError, BodyReader, MessageWriter, TransferError},
+    body::{BodyDecoder, BodyReader, MessageWriter, TransferError},
     compress::{CompressedBody, Compressor},
     connection::{CloseAction, Downstream},
     deadline::{Deadline, TimeoutKind},
     filter::{Direction, FilterChain, FilteredBody},
-    read_buf::ReadBuffer,
     splice,
     upstream::{UploadState, UpstreamResponse},
-    upstream_conn::UpstreamIo,
 };
 use crate::{
-    config::Timeouts, generation::session::CloseReason, metrics::AppMetrics, runtime::clock::Expiry,
+    config::Timeouts,
+    metrics::AppMetrics,
+    net::close::CloseReason,
+    runtime::{clock::Expiry, read_buf::ReadBuffer},
+    upstream::conn::UpstreamIo,
     worker::Worker,
 };
 

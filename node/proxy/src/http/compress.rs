@@ -6,10 +6,12 @@
 
 use std::task::{Context, Poll};
 
-use super::{
-    body::{BodyError, BodySource, Framing},
+use flotilla_http::{
+    h1::{BodyError, Framing},
     head::{Head, HeaderField, KnownHeader, tokens},
 };
+
+use super::body::BodySource;
 use crate::config::{CompressionConfig, ContentCoding};
 
 mod encoder;

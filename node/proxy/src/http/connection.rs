@@ -9,32 +9,36 @@ use std::{
 };
 
 use bytes::Bytes;
+use flotilla_http::head::{Head, MalformedHead, check_partial, may_be_complete};
 
 use super::{
     FORBIDDEN,
-    body::BodyIo,
     deadline::{Deadline, TimeoutKind},
     disconnect::DisconnectWatch,
     forward::{KeepAlive, RequestBuffers, serve_request},
-    head::{Head, MalformedHead, check_partial, may_be_complete},
     headers::{self, ClientInfo},
     parking,
-    read_buf::ReadBuffer,
     upstream::PrivateConnections,
-    upstream_conn::UpstreamIo,
 };
 use crate::{
     access_log::{Reason, RecordBuilder},
-    generation::{
-        session::{CloseReason, reset_on_close},
-        state::{GenerationGuard, WorkerConfig},
-    },
+    generation::state::{GenerationGuard, WorkerConfig},
     metrics::{AppMetrics, LimitMetrics},
-    net::stream::Stream,
+    net::{
+        body_io::BodyIo,
+        close::{CloseReason, reset_on_close},
+        stream::Stream,
+    },
     port::ListenerRef,
-    runtime::clock::{Expiry, Timer},
-    tcp::{UpstreamGuard, linger, socket::LazySocket},
-    upstream::conn_pool::InFlight,
+    runtime::{
+        clock::{Expiry, Timer},
+        read_buf::ReadBuffer,
+    },
+    tcp::{linger, socket::LazySocket},
+    upstream::{
+        conn::{UpstreamGuard, UpstreamIo},
+        conn_pool::InFlight,
+    },
     worker::Worker,
 };
 
@@ -532,7 +536,7 @@ impl<C: Downstream> Connection<C> {
             let worker_config = self.listener.binding.choose(&self.worker, self.client_info.split_key());
             worker_config.stats.iter().for_each(|stats| stats.record_rejected());
         }
-        let response = malformed.error_response(&self.worker.limit_metrics);
+        let response = malformed_head_response(malformed, &self.worker.limit_metrics);
         self.log_unparsed(parse_status(response), Reason::BadRequest);
         CloseAction::Respond(Bytes::from_static(response))
     }
@@ -541,25 +545,13 @@ impl<C: Downstream> Connection<C> {
     fn log_unparsed(&self, status: u16, reason: Reason) {
         let worker_config = self.listener.binding.choose(&self.worker, self.client_info.split_key());
         let port = self.listener.port.listener.port;
-        RecordBuilder::log_unparsed_request(
+        worker_config.log_unparsed_request(
             &self.worker,
-            &worker_config,
             &self.client_info,
             port,
             C::VERSION,
             (status, reason),
         );
-    }
-
-    /// Fills `request` from the decoded header block of an HTTP/2 or HTTP/3 request, and checks the size limits.
-    pub(crate) fn head_from_parts(
-        &self,
-        request_parts: &http::request::Parts,
-        end_stream: bool,
-        request: &mut Head,
-    ) -> Result<(), MalformedHead> {
-        request.set_request_parts(request_parts, end_stream, self.header_bytes_max)?;
-        self.accept_decoded_head(request)
     }
 
     /// Checks the size limits of a request head that was decoded elsewhere, and counts its bytes as received.
@@ -573,21 +565,18 @@ impl<C: Downstream> Connection<C> {
     }
 }
 
-impl MalformedHead {
-    /// Returns the error response for a malformed request head, and increments the counter of the violated limit.
-    pub(crate) fn error_response(self, limits: &LimitMetrics) -> &'static [u8] {
-        let (limit, response) = match self {
-            MalformedHead::RequestLineTooLong => (&limits.request_line, URI_TOO_LONG),
-            MalformedHead::HeadTooLarge => (&limits.header_bytes, HEADER_TOO_LARGE),
-            MalformedHead::TooManyHeaders => (&limits.header_fields, HEADER_TOO_LARGE),
-            MalformedHead::Syntax
-            | MalformedHead::BareLineFeed
-            | MalformedHead::TooManyEmptyLines
-            | MalformedHead::InvalidTarget => (&limits.framing, BAD_REQUEST),
-        };
-        limit.inc();
-        response
-    }
+pub(crate) fn malformed_head_response(error: MalformedHead, limits: &LimitMetrics) -> &'static [u8] {
+    let (limit, response) = match error {
+        MalformedHead::RequestLineTooLong => (&limits.request_line, URI_TOO_LONG),
+        MalformedHead::HeadTooLarge => (&limits.header_bytes, HEADER_TOO_LARGE),
+        MalformedHead::TooManyHeaders => (&limits.header_fields, HEADER_TOO_LARGE),
+        MalformedHead::Syntax
+        | MalformedHead::BareLineFeed
+        | MalformedHead::TooManyEmptyLines
+        | MalformedHead::InvalidTarget => (&limits.framing, BAD_REQUEST),
+    };
+    limit.inc();
+    response
 }
 
 /// Parses the status code of a serialized HTTP/1.1 response.

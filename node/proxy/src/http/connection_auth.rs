@@ -1,7 +1,7 @@
 //! Recognises authentication schemes that authenticate a connection instead of a request: NTLM, Negotiate (RFC 4559)
 //! and their relatives. Pure.
 
-use super::head::{Head, KnownHeader};
+use flotilla_http::head::{Head, KnownHeader};
 
 /// Prefixes of the scheme names. `Nego` covers `Negotiate` and `Nego2`; WinRM also uses `Kerberos` and `CredSSP`.
 const SCHEMES: [&[u8]; 4] = [b"NTLM", b"Nego", b"Kerberos", b"CredSSP"];
@@ -41,7 +41,7 @@ pub(super) fn is_challenge(response: &Head) -> bool {
         _ => return false,
     };
     let headers = response.iter().filter(|header| header.name.eq_ignore_ascii_case(name));
-    let mut challenges = headers.flat_map(|header| super::head::tokens(header.value));
+    let mut challenges = headers.flat_map(|header| flotilla_http::head::tokens(header.value));
     challenges.any(|challenge| token(challenge).is_some_and(|token| !token.is_empty()))
 }
 

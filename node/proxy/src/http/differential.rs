@@ -5,6 +5,7 @@
 
 use std::{cell::RefCell, convert::Infallible, rc::Rc};
 
+use flotilla_http::head::Head;
 use http::{Method, Request, Response};
 use http_body_util::{BodyExt, Empty};
 use hyper::body::Incoming as HyperBody;
@@ -12,7 +13,7 @@ use hyper_util::rt::TokioIo;
 use proptest::{collection::vec, prelude::*, sample::select, test_runner::TestRng};
 use tokio::io::AsyncWriteExt;
 
-use super::{head::Head, headers};
+use super::headers;
 use crate::fuzz::body::read_body;
 
 /// The first message of a connection.

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use flotilla_http::head::{Head, header_lines::write_line};
 use http::StatusCode;
 
 use super::{
-    head::{Head, header_lines::write_line},
     headers::{self, ClientInfo},
     rewrite::{EditError, SecretHeaders, is_path, validate_header},
 };
@@ -76,7 +76,8 @@ impl DirectResponse {
         if let Some(scheme) = scheme.as_ref().filter(|scheme| !matches!(scheme.as_str(), "http" | "https")) {
             return Err(EditError::Scheme(scheme.clone()));
         }
-        let is_bare = |host: &str| headers::is_host(host.as_bytes()) && headers::without_port(host) == host;
+        let is_bare =
+            |host: &str| flotilla_http::head::is_host(host.as_bytes()) && headers::without_port(host) == host;
         if let Some(host) = host.as_ref().filter(|host| !is_bare(host)) {
             return Err(EditError::Host(host.clone()));
         }

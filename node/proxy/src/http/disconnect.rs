@@ -16,19 +16,8 @@ use std::{
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{io::Interest, net::TcpStream};
 
-use super::body::{BodyIo, BodyReader};
-
-/// Idle time before the first TCP keep-alive probe to a half-closed client. If the client has closed its socket, its
-/// kernel responds with a reset, but only after the minute for which it keeps the half-closed connection
-/// (`net.ipv4.tcp_fin_timeout`).
-const PROBE_AFTER: Duration = Duration::from_secs(30);
-/// Interval between TCP keep-alive probes.
-const PROBE_INTERVAL: Duration = Duration::from_secs(10);
-/// Number of unacknowledged probes after which the client counts as disconnected.
-const PROBE_RETRIES: u32 = 6;
-
-/// A future that completes when the connection is reset.
-pub(crate) type Disconnected = Pin<Box<dyn Future<Output = ()>>>;
+use super::body::BodyReader;
+use crate::net::body_io::{BodyIo, Disconnected};
 
 /// Tracks whether the sender of a body is still connected, as far as is known.
 #[derive(Default)]
@@ -92,29 +81,6 @@ impl<R: BodyIo> BodyReader<'_, R> {
                 }
                 DisconnectWatch::Closed => return Poll::Ready(()),
             }
-        }
-    }
-}
-
-/// Watches a connection that is no longer read for a reset. Returns `None` if it cannot be watched.
-pub(crate) fn watch_for_reset(stream: &TcpStream) -> Option<Disconnected> {
-    let socket = SockRef::from(stream);
-    if !socket.keepalive().unwrap_or(true) {
-        let probes = TcpKeepalive::new().with_time(PROBE_AFTER).with_interval(PROBE_INTERVAL);
-        if let Err(error) = socket.set_tcp_keepalive(&probes.with_retries(PROBE_RETRIES)) {
-            tracing::debug!(%error, "failed to enable TCP keep-alive on a half-closed client connection");
-        }
-    }
-    // A duplicate of the descriptor can wait for a reset without borrowing the stream, which is being written to.
-    let duplicate = stream.as_fd().try_clone_to_owned().map(std::net::TcpStream::from);
-    match duplicate.and_then(TcpStream::from_std) {
-        Ok(duplicate) => Some(Box::pin(async move {
-            // Waiting fails only when the runtime shuts down.
-            let _reset = duplicate.ready(Interest::ERROR).await;
-        })),
-        Err(error) => {
-            tracing::warn!(%error, "failed to watch a half-closed client connection");
-            None
         }
     }
 }

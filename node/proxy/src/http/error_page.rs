@@ -3,13 +3,13 @@
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
+use flotilla_http::{h1::Framing, head::Head};
 
 use super::{
     auth::{challenge_of, is_forwardable_header},
-    body::{BodyDecoder, BodyReader, BodySource as _, Framing},
+    body::{BodyDecoder, BodyReader, BodySource as _},
     direct_response::LocalResponse,
     error::ProxyError,
-    head::Head,
     headers, rewrite,
     upstream::{UpstreamResponse, is_grpc},
 };

@@ -10,19 +10,23 @@ use std::{
     task::{Context, Poll},
 };
 
-pub(super) use flotilla_filter::Direction;
 use flotilla_filter::{Crash, LocalReply, Verdict};
+use flotilla_http::{
+    h1::{BodyError, Framing},
+    head::{Head, KnownHeader, header_lines::write_line},
+};
 
 use super::{
-    body::{BodyError, BodySource, Framing},
+    body::BodySource,
     deadline::Deadline,
     direct_response::{LocalResponse, is_bodiless},
     error::ProxyError,
-    head::{Head, KnownHeader, header_lines::write_line},
     rewrite::is_editable,
     upstream::is_grpc,
 };
 use crate::{config::FilterFailure, generation::state::WorkerConfig, runtime::clock::Expiry, worker::Worker};
+
+pub(super) use flotilla_filter::Direction;
 
 mod context;
 mod http_call;

@@ -6,6 +6,7 @@
 
 use std::{rc::Rc, sync::Arc, time::Duration};
 
+use flotilla_http::{h1::Framing, head::Head, pool::Recycle};
 use tokio::time::Instant;
 
 use self::{
@@ -20,12 +21,11 @@ use self::{
 };
 use super::{
     auth::HeaderMutations,
-    body::{BodyDecoder, BodyEncoding, BodyReader, Framing, MessageWriter},
+    body::{BodyDecoder, BodyEncoding, BodyReader, MessageWriter},
     connection::{CloseAction, Connection, Downstream},
     deadline::TimeoutKind,
     error::ProxyError,
     filter::FilterChain,
-    head::Head,
     hedge::send_hedged,
     middleware::MiddlewareCall,
     mirror::MirrorRequest,
@@ -39,7 +39,6 @@ use crate::{
     config::ContentCoding,
     generation::state::{GenerationGuard, WorkerConfig},
     metrics::AppMetrics,
-    runtime::buffers::Recycle,
     upstream::concurrency_limit::Permit,
     worker::Worker,
 };
@@ -409,4 +408,10 @@ fn start_mirror(
         return None;
     }
     Some(mirror_request)
+}
+
+impl AsMut<Head> for RequestBuffers {
+    fn as_mut(&mut self) -> &mut Head {
+        &mut self.request
+    }
 }

@@ -1,10 +1,10 @@
 //! The HTTP/2 server: one task per connection, and one per stream on the same thread.
 //!
-//! Framing, HPACK and flow control are implemented here instead of using the `h2` crate, which needs as many
+//! Framing, HPACK and flow control come from `flotilla-http` instead of the `h2` crate, which needs as many
 //! instructions per request as the rest of the proxy together. The streams of a connection share a [`Mux`]. Each stream
-//! selects its own generation and is handled by the same code as an HTTP/1.1 request, see [`stream`]. This file
+//! selects its own generation and is handled by the same code as an HTTP/1.1 request, see [`downstream`]. This file
 //! contains the handshake, the enforcement of limits and the graceful shutdown. The client for upstream connections is
-//! in [`client`].
+//! in `upstream::h2`.
 
 use std::{
     cell::RefCell,
@@ -17,45 +17,40 @@ use std::{
 };
 
 use bytes::{Buf, Bytes};
+use flotilla_http::{
+    h2::{
+        flood::{FloodCounter, FloodError, FloodGuard},
+        frame::{Frame, H2Error, PREFACE},
+        mux::{Mux, Peer},
+        server::{GOAWAY_PING, LAST_PING, NewStream, RequestReceiver, ServerEvent},
+        stream::ServerStream,
+        window,
+    },
+    head::MalformedHead,
+};
 use h2::Reason;
 use tokio::io::AsyncWrite;
 
 use super::{
-    connection::{Connection, Downstream},
+    connection::{Connection, Downstream, malformed_head_response},
     forward::{RequestBuffers, serve_request},
-    head::MalformedHead,
     headers::ClientInfo,
     linger::{self, Linger},
     multiplexed::{
         ConnectionState, GOAWAY_IDLE_TIMEOUT as GOAWAY_WAIT, SharedStreamState, StreamGuard, finish_stream,
     },
-    read_buf::ReadBuffer,
 };
 use crate::{
-    generation::session::CloseReason,
-    net::stream::Stream,
+    net::{body_io::poll_flush_frames, close::CloseReason, stream::Stream},
     port::ListenerRef,
-    runtime::clock::{Expiry, NEVER, Timer},
+    runtime::{
+        clock::{Expiry, NEVER, Timer},
+        read_buf::ReadBuffer,
+    },
     worker::Worker,
 };
 
-pub(crate) mod client;
-mod dispatch;
-pub(crate) mod flood;
-mod frame;
-#[cfg(any(test, fuzzing))]
-pub(crate) mod fuzz;
-mod hpack;
-mod mux;
-mod server_recv;
-pub(crate) mod stream;
-mod window;
-
-use flood::{FloodCounter, FloodError, FloodGuard};
-use frame::{Frame, H2Error, PREFACE};
-use mux::{Mux, Peer};
-use server_recv::{GOAWAY_PING, LAST_PING, NewStream, RequestReceiver, ServerEvent};
-use stream::StreamIo;
+mod downstream;
 
 /// Timeout from accepting a connection until the client preface has been received.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -332,7 +327,7 @@ impl Session {
 
     /// Writes the frames that the streams have queued.
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.mux.borrow_mut().poll_flush(cx, &mut self.io)
+        poll_flush_frames(&mut self.mux.borrow_mut(), cx, &mut self.io)
     }
 
     /// Processes all complete frames in the read buffer.
@@ -388,9 +383,9 @@ impl Session {
     }
 
     /// Spawns a task that handles a new request.
-    fn spawn_request(&mut self, new_stream: NewStream) {
+    fn spawn_request(&mut self, new_stream: NewStream<RequestBuffers>) {
         let ConnectionState { worker, listener, client_info, streams, .. } = &self.state;
-        let io = StreamIo::new(&self.mux, &new_stream);
+        let io = ServerStream::new(&self.mux, &new_stream);
         let NewStream { buffers, head_result, .. } = new_stream;
         let config = listener.binding.choose(worker, client_info.split_key());
         let deadline = streams.take_deadline(worker);
@@ -457,7 +452,7 @@ impl Session {
 /// Handles one request.
 #[expect(clippy::manual_async_fn, reason = "an async fn stores its arguments twice")]
 fn handle_request(
-    mut connection: Connection<StreamIo>,
+    mut connection: Connection<ServerStream>,
     mut buffers: Box<RequestBuffers>,
     stream_guard: StreamGuard,
 ) -> impl Future<Output = ()> {
@@ -472,7 +467,7 @@ fn handle_request(
         }
         read_buf.return_to_pool(&worker.buffers);
         if is_complete && io.is_receiving() {
-            Box::pin(io.discard_request(&worker, &deadline.timer)).await;
+            Box::pin(downstream::discard_request(&io, &worker, &deadline.timer)).await;
         }
         stream_guard.0.recycle_deadline(deadline);
     }
@@ -480,7 +475,7 @@ fn handle_request(
 
 /// Rejects a request whose head is malformed or too large.
 fn reject_request(
-    connection: Connection<StreamIo>,
+    connection: Connection<ServerStream>,
     malformed: MalformedHead,
     streams: &Rc<SharedStreamState>,
 ) {
@@ -495,12 +490,12 @@ fn reject_request(
         | MalformedHead::RequestLineTooLong
         | MalformedHead::HeadTooLarge
         | MalformedHead::TooManyHeaders => {
-            if io.send_raw_response(malformed.error_response(&worker.limit_metrics)).is_ok()
+            if io.send_raw_response(malformed_head_response(malformed, &worker.limit_metrics)).is_ok()
                 && io.is_receiving()
             {
                 let stream_guard = StreamGuard::new(streams);
                 tokio::task::spawn_local(async move {
-                    io.discard_request(&worker, &deadline.timer).await;
+                    downstream::discard_request(&io, &worker, &deadline.timer).await;
                     stream_guard.0.recycle_deadline(deadline);
                 });
             }

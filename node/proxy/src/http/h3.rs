@@ -13,31 +13,30 @@ use std::{
     time::Duration,
 };
 
+use flotilla_http::{
+    h3::frames,
+    head::{Head, MalformedHead},
+};
 use quinn::{Connection as Quic, ConnectionError, RecvStream, SendStream};
 
 use super::{
-    connection::{CloseAction, Connection},
+    connection::{CloseAction, Connection, malformed_head_response},
     forward::{KeepAlive, serve_request},
-    head::{Head, MalformedHead},
     headers::ClientInfo,
     linger::ReadEstimate,
     multiplexed::{ConnectionState, SharedStreamState, StreamGuard, finish_stream},
 };
 use crate::{
     config::Http2Limits,
-    generation::session::CloseReason,
+    net::close::CloseReason,
     port::ListenerRef,
     runtime::clock::{Expiry, Timer},
     worker::Worker,
 };
 
 mod control;
+pub(crate) mod endpoint;
 pub(crate) mod error_code;
-mod frames;
-#[cfg(any(test, fuzzing))]
-pub(crate) mod fuzz;
-mod qpack;
-mod static_table;
 mod stream;
 pub(crate) mod windows;
 
@@ -326,20 +325,19 @@ async fn read_head(connection: &mut Connection<StreamIo>, request: &mut Head) ->
     let until = connection.header_deadline();
     let worker = Rc::clone(&connection.worker);
     let Connection { io, deadline, .. } = &mut *connection;
-    let mut head = None;
-    let read =
-        worker.clock.timeout_at(&deadline.timer, until, poll_fn(|cx| io.poll_head(cx, &mut head))).await;
+    let read = worker.clock.timeout_at(&deadline.timer, until, poll_fn(|cx| io.poll_head(cx, request))).await;
     let limits = &worker.limit_metrics;
     let malformed = match read {
-        Ok(Ok(has_body)) => match &head {
-            Some(head) => match connection.head_from_parts(head, !has_body, request) {
+        Ok(Ok(has_body)) => {
+            if !has_body {
+                request.set_end_stream();
+            }
+            match connection.accept_decoded_head(request) {
                 Ok(()) => return Ok(()),
                 Err(malformed) => malformed,
-            },
-            None => MalformedHead::Syntax,
-        },
-        Ok(Err(RequestError::Malformed)) => MalformedHead::Syntax,
-        Ok(Err(RequestError::TooLarge)) => MalformedHead::HeadTooLarge,
+            }
+        }
+        Ok(Err(RequestError::Malformed(malformed))) => malformed,
         Ok(Err(RequestError::Connection)) => {
             limits.framing.inc();
             return Err(KeepAlive::Close(CloseAction::Reset(CloseReason::ClientReset)));
@@ -361,7 +359,7 @@ async fn read_head(connection: &mut Connection<StreamIo>, request: &mut Head) ->
         | MalformedHead::RequestLineTooLong
         | MalformedHead::HeadTooLarge
         | MalformedHead::TooManyHeaders => {
-            Err(KeepAlive::Close(CloseAction::Respond(malformed.error_response(limits).into())))
+            Err(KeepAlive::Close(CloseAction::Respond(malformed_head_response(malformed, limits).into())))
         }
     }
 }

@@ -6,14 +6,14 @@
 //! The forwarding headers of a request are replaced with what this proxy observed, unless the request came from a
 //! trusted proxy: see [`forwarded`].
 
+use flotilla_http::{
+    byte_set::ByteSet,
+    h1::Framing,
+    head::{FramingInfo, Head, HeaderField, KnownHeader, is_host, tokens},
+};
 use http::Method;
 
-use super::{
-    body::Framing,
-    connection_auth,
-    head::{FramingInfo, Head, HeaderField, KnownHeader, tokens},
-};
-use crate::byte_set::ByteSet;
+use super::connection_auth;
 
 mod client_info;
 mod forwarded;
@@ -165,24 +165,6 @@ fn check_framing(framing: &FramingInfo, is_http10: bool) -> Result<Framing, BadR
         (_, 0) => Err(BadRequest::Encoding),
         (_, _) => Err(BadRequest::LengthAndEncoding),
     }
-}
-
-/// Whether `host` is a valid host, with or without a port (RFC 3986 §3.2.2). An empty host is rejected (RFC 9110
-/// §4.2.1), and so is the comma that the RFC allows: it looks like two merged `Host` headers.
-pub(crate) fn is_host(host: &[u8]) -> bool {
-    let is_valid_port = |rest: &[u8]| match rest.split_first() {
-        None => true,
-        Some((b':', port)) => port.iter().all(u8::is_ascii_digit),
-        Some(_) => false,
-    };
-    if let Some(rest) = host.strip_prefix(b"[") {
-        let Some(end) = rest.iter().position(|&b| b == b']') else { return false };
-        let literal = |b: &u8| b.is_ascii_hexdigit() || matches!(b, b':' | b'.');
-        return end > 0 && rest[..end].iter().all(literal) && is_valid_port(&rest[end + 1..]);
-    }
-    static NAME: ByteSet = ByteSet::ALPHANUMERIC.with(b"-._~%!$&'()*+;=");
-    let end = host.iter().position(|&b| !NAME.contains(b)).unwrap_or(host.len());
-    end > 0 && is_valid_port(&host[end..])
 }
 
 /// The request's authority or `Host` header, as used for routing. Empty if it has neither.
@@ -405,12 +387,6 @@ pub(crate) fn advertise_http3(head: &mut Head, port: u16) {
     if !head.iter().any(|header| header.name.eq_ignore_ascii_case(NAME.as_bytes())) {
         head.add(NAME, &[b"h3=\":", port.to_string().as_bytes(), b"\"; ma=86400"]);
     }
-}
-
-/// Whether a header is allowed in trailers. Headers that control framing, routing or the connection must precede the
-/// body (RFC 9110 §6.5.1).
-pub(crate) fn is_allowed_in_trailers(header: KnownHeader) -> bool {
-    matches!(header, KnownHeader::Other | KnownHeader::Date)
 }
 
 /// The header names listed in `Connection`, if any of them would not be removed anyway. Nearly always empty, in which

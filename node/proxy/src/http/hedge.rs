@@ -6,11 +6,12 @@
 
 use std::{cell::RefCell, future::poll_fn, pin::Pin, task::Poll, time::Duration};
 
+use flotilla_http::head::Head;
+
 use super::{
     body::{BodyEncoding, MessageWriter},
     deadline::{Deadline, TimeoutKind},
     error::ProxyError,
-    head::Head,
     subrequest::SubrequestBody,
     upstream::{RequestSource, UpstreamRequest, UpstreamResponse, send_upstream},
 };

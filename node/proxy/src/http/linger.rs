@@ -13,9 +13,12 @@ use std::{
     time::Duration,
 };
 
-use super::{connection::Downstream, read_buf::ReadBuffer};
+use super::connection::Downstream;
 use crate::{
-    runtime::clock::{Expiry, Timer, millis},
+    runtime::{
+        clock::{Expiry, Timer, millis},
+        read_buf::ReadBuffer,
+    },
     tcp::linger::STALL_TIMEOUT,
     worker::Worker,
 };

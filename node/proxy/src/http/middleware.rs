@@ -10,6 +10,7 @@ use std::{
     task::{Context, Poll},
 };
 
+use flotilla_http::head::{Head, escape_target, header_lines::write_line};
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
 use tower::{BoxError, Service};
 
@@ -17,7 +18,6 @@ use super::{
     deadline::Deadline,
     direct_response::{LocalResponse, is_bodiless},
     error::ProxyError,
-    head::{Head, escape_target, header_lines::write_line},
     headers::{BadRequest, ClientInfo},
     rewrite::{is_editable, is_path},
 };

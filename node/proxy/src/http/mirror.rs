@@ -5,9 +5,10 @@
 
 use std::{cell::Cell, rc::Rc, time::Duration};
 
+use flotilla_http::{h1::Framing, head::Head};
+
 use super::{
-    body::{BodyEncoding, Framing, MessageWriter},
-    head::Head,
+    body::{BodyEncoding, MessageWriter},
     subrequest::Subrequest,
 };
 use crate::{generation::state::WorkerConfig, worker::Worker};

@@ -9,7 +9,7 @@
 
 use std::borrow::Cow;
 
-use crate::byte_set::ByteSet;
+use flotilla_http::byte_set::ByteSet;
 
 /// Maximum number of interpretations of one path, and maximum total size of them. A path beyond either limit counts as
 /// ambiguous: each interpretation is routed, so a short request could otherwise cost as much as hundreds.

@@ -40,7 +40,7 @@ pub(super) async fn acquire_app_permit<F: RequestSource>(
         return Ok(Some(permit));
     }
     worker.limit_metrics.in_flight.inc();
-    let Some(_waiting) = PendingGuard::acquire(worker, worker_config) else {
+    let Some(_waiting) = PendingGuard::acquire(worker, worker_config.local.pending_queue()) else {
         return Err(ProxyError::ConcurrencyLimited);
     };
     deadline.start(&worker.clock, TimeoutKind::Upstream, limits.pending_timeout);
@@ -60,7 +60,9 @@ pub(super) async fn wait_for_endpoint<F: RequestSource>(
     let config = &worker_config.local.generation.config;
     deadline.start(&worker.clock, TimeoutKind::Upstream, config.limits.pending_timeout);
     let result = attempts
-        .wait_for_capacity(worker, worker_config, |cx| poll_abandoned(worker, deadline, source, cx))
+        .wait_for_capacity(worker, worker_config.local.pending_queue(), |cx| {
+            poll_abandoned(worker, deadline, source, cx)
+        })
         .await;
     deadline.start(&worker.clock, TimeoutKind::Upstream, config.timeouts.connect);
     attempts.set_deadline(deadline.timer.deadline());

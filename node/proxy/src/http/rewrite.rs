@@ -3,11 +3,11 @@
 //! Anything that could make two parsers disagree about a message is rejected when the route is compiled: framing
 //! headers, hop-by-hop headers, and multi-line values. Pure.
 
+use flotilla_http::head::{self, Head};
 use http::{HeaderName, HeaderValue};
 use regex::bytes::Regex;
 
 use super::{
-    head::{self, Head},
     headers::{self, BadRequest, ClientInfo},
     path::{self, OriginalPath},
     route::compile_pattern,
@@ -15,7 +15,7 @@ use super::{
 use crate::{
     config::{EditConfig, RewriteConfig},
     files::SecretValue,
-    tls::client::Identity,
+    port::tls_client::Identity,
 };
 
 /// Longest header value, in bytes. Servers accept 8 KiB for all headers together (Apache, nginx).

@@ -9,11 +9,13 @@ use std::{
     task::{Context, Poll, ready},
 };
 
+use flotilla_http::h1::BodyError;
 use tokio::{io::Interest, net::TcpStream};
 
-use super::body::{BodyDecoder, BodyError, BodyIo, BodySource, MessageWriter, TransferError};
+use super::body::{BodyDecoder, BodySource, MessageWriter, TransferError};
 use crate::{
     metrics::LocalCounter,
+    net::body_io::BodyIo,
     runtime::pipe::{Pipe, PipePool},
 };
 

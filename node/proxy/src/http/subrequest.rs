@@ -6,11 +6,15 @@ use std::{
     time::Duration,
 };
 
+use flotilla_http::{
+    h1::{BodyError, Framing},
+    head::Head,
+};
+
 use super::{
-    body::{BodyDecoder, BodyError, BodyReader, BodySource, Framing, MessageWriter},
+    body::{BodyDecoder, BodyReader, BodySource, MessageWriter},
     deadline::{Deadline, TimeoutKind},
     error::ProxyError,
-    head::Head,
     headers,
     upstream::{RequestSource, UpstreamRequest, send_upstream},
 };

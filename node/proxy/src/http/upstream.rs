@@ -14,27 +14,29 @@ use std::{
     time::Duration,
 };
 
+use flotilla_http::{h1::BodyError, head::Head};
+
 use super::{
-    body::{BodyError, BodySource, MessageWriter},
+    body::{BodySource, MessageWriter},
     deadline::{Deadline, TimeoutKind},
     error::ProxyError,
-    h2::client::ClientConn,
-    head::Head,
     headers,
     hedge::TriedEndpoints,
     pending_queue,
-    upstream_conn::UpstreamConn,
 };
 use crate::{
     access_log::AttemptLog,
     config::{RetryConfig, UpstreamProtocol},
-    generation::state::{PickError, WorkerConfig},
-    metrics::AppMetrics,
+    generation::state::WorkerConfig,
+    metrics::{AppMetrics, Outcome},
     net::stream::Stream,
     runtime::clock::Expiry,
     upstream::{
+        conn::UpstreamConn,
         conn_pool::{InFlight, PendingConnect},
-        connect::{Attempts, ConnectError, Outcome, PickedEndpoint},
+        connect::{Attempts, ConnectError, PickedEndpoint},
+        h2::ClientConn,
+        pool::PickError,
         retry::{self, RetryBudget, RetryReason},
     },
     worker::Worker,

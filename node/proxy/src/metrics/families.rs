@@ -125,7 +125,7 @@ pub const FAMILIES: &[(&str, &[Family])] = &[
             ),
             counter(
                 "flotilla_tls_handshake_failures_total",
-                &[APP, ("reason", &crate::tls::failure::REASONS)],
+                &[APP, ("reason", &HANDSHAKE_FAILURE_REASONS)],
                 "Failed TLS handshakes with clients; the node logs one line per reason per second",
             ),
             gauge(
@@ -380,3 +380,22 @@ impl Family {
         all_known && found == self.labels.len()
     }
 }
+
+/// The values of the label `reason`, in the order of [`FailureReason`].
+pub(crate) const HANDSHAKE_FAILURE_REASONS: [&str; 15] = [
+    "not_tls",
+    "unknown_server_name",
+    "no_certificate",
+    "protocol_version",
+    "no_common_cipher",
+    "no_common_alpn",
+    "client_certificate_missing",
+    "client_certificate_untrusted",
+    "client_certificate_expired",
+    "client_certificate_revoked",
+    "client_certificate_invalid",
+    "rejected_by_client",
+    "closed",
+    "timeout",
+    "other",
+];

@@ -7,6 +7,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use bytes::Bytes;
 
+use crate::config::port::ProxyVersion;
+
 /// Maximum length of a version 1 header in bytes, including the CRLF.
 const V1_BYTES_MAX: usize = 107;
 /// Maximum size of the addresses and TLVs of a version 2 header, in bytes. The format allows 65,535; real load
@@ -66,13 +68,6 @@ pub(crate) enum ParseError {
     Tlv,
     #[error("checksum mismatch")]
     Checksum,
-}
-
-/// Version of the PROXY protocol.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum ProxyVersion {
-    V1,
-    V2,
 }
 
 /// Parses the first bytes of a connection.

@@ -24,7 +24,6 @@ use std::{
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 
 use crate::{
-    accept::quic::OldProcess,
     config::{SocketOptions, TcpKeepalive, TransportProtocol},
     net::port_key::PortKey,
 };
@@ -201,8 +200,8 @@ impl PortSockets {
 
     /// Returns the channel to the old process of a hot restart, and notifies that process that this one now reads the
     /// sockets.
-    pub(crate) fn connect_old_process(&self) -> Option<OldProcess> {
-        Some(OldProcess::attach(self.old_process.as_ref()?.try_clone().ok()?))
+    pub(crate) fn connect_old_process(&self) -> Option<Socket> {
+        self.old_process.as_ref()?.try_clone().ok()
     }
 
     fn socket_of(&self, worker: usize) -> io::Result<&Socket> {

@@ -1,7 +1,6 @@
-//! Pools of buffers and other objects that a worker reuses from one request or session to the next.
+//! The pooled read buffers of a worker.
 //!
-//! No pooled data is visible to its next user. A [`Buffer`] exposes only the bytes that were read into it since it left
-//! the pool, and all other objects are reset by [`Recycle`] when they are returned.
+//! A [`Buffer`] exposes only the bytes that were read into it since it left the pool.
 
 use std::{
     cell::{Cell, RefCell},
@@ -11,34 +10,11 @@ use std::{
     task::{Context, Poll, ready},
 };
 
+use flotilla_http::pool::FreeList;
 use tokio::io::{AsyncRead, ReadBuf};
 
 /// Size of a buffer in bytes, which is the most that one direction of a session has in transit.
 pub(crate) const BUFFER_BYTES: usize = 32 * 1024;
-/// Largest buffer that a [`WriteBufferPool`] keeps for reuse, in bytes.
-const WRITE_BUFFER_BYTES_MAX: usize = 512 * 1024;
-/// Largest number of free objects that are kept for later (8 MiB of buffers per worker). Further ones go back to the
-/// allocator.
-const FREE_MAX: usize = 256;
-/// Largest allocation that a vector of a pooled object keeps, in bytes.
-const RECYCLED_BYTES_MAX: usize = 16 * 1024;
-
-/// An object that can be pooled.
-pub(crate) trait Recycle: Default {
-    /// Makes the object equal to its default, except for the capacity of empty vectors.
-    ///
-    /// Never reset fields one by one. Assign `Self { vector: take_cleared(&mut self.vector), ..Self::default() }`, or
-    /// destructure without `..` and recycle each part. A new field is then either reset or a compile error.
-    fn recycle(&mut self);
-}
-
-/// Takes the allocation of a vector without its contents. An unusually large allocation is freed instead.
-#[inline]
-pub(crate) fn take_cleared<T>(vector: &mut Vec<T>) -> Vec<T> {
-    let mut vector = std::mem::take(vector);
-    vector.clear();
-    if vector.capacity() > RECYCLED_BYTES_MAX / size_of::<T>() { Vec::new() } else { vector }
-}
 
 /// A read buffer of fixed capacity. It dereferences to the bytes that were read into it, and never to older ones.
 pub(crate) struct Buffer {
@@ -132,89 +108,6 @@ impl ReadBufferPool {
     }
 }
 
-/// The pool of growable write buffers, for multiplexed connections.
-#[derive(Default)]
-pub(crate) struct WriteBufferPool(FreeList<Vec<u8>>);
-
-impl WriteBufferPool {
-    pub(crate) fn take(&self) -> Vec<u8> {
-        self.0.take().unwrap_or_default()
-    }
-
-    /// Returns a buffer to the pool. One that grew unusually large is not kept.
-    pub(crate) fn put(&self, mut buffer: Vec<u8>) {
-        if buffer.capacity() <= WRITE_BUFFER_BYTES_MAX {
-            buffer.clear();
-            self.0.put(buffer);
-        }
-    }
-
-    pub(crate) fn shrink(&self) {
-        self.0.shrink();
-    }
-}
-
-/// A pool of objects whose allocations are worth keeping. Each one that it hands out behaves like `T::default()`.
-pub(crate) struct ObjectPool<T>(FreeList<Box<T>>);
-
-impl<T> Default for ObjectPool<T> {
-    fn default() -> Self {
-        ObjectPool(FreeList::default())
-    }
-}
-
-impl<T: Recycle> ObjectPool<T> {
-    pub(crate) fn take(&self) -> Box<T> {
-        self.0.take().unwrap_or_default()
-    }
-
-    pub(crate) fn put(&self, mut object: Box<T>) {
-        object.recycle();
-        self.0.put(object);
-    }
-
-    pub(crate) fn shrink(&self) {
-        self.0.shrink();
-    }
-}
-
-struct FreeList<T> {
-    free: RefCell<Vec<T>>,
-    /// Number of free objects that were not needed since the last [`FreeList::shrink`].
-    unused: Cell<usize>,
-}
-
-impl<T> Default for FreeList<T> {
-    fn default() -> Self {
-        FreeList { free: RefCell::default(), unused: Cell::new(0) }
-    }
-}
-
-impl<T> FreeList<T> {
-    fn take(&self) -> Option<T> {
-        let mut free = self.free.borrow_mut();
-        let object = free.pop();
-        self.unused.set(self.unused.get().min(free.len()));
-        object
-    }
-
-    fn put(&self, object: T) {
-        let mut free = self.free.borrow_mut();
-        if free.len() < FREE_MAX {
-            free.push(object);
-        }
-    }
-
-    /// Drops three quarters of the objects that were not needed since the last call. The objects of a burst are freed
-    /// within three seconds, but another burst that follows immediately can still reuse some.
-    fn shrink(&self) {
-        let mut free = self.free.borrow_mut();
-        let left = free.len() - (self.unused.get() * 3).div_ceil(4);
-        free.truncate(left);
-        self.unused.set(left);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -230,28 +123,5 @@ mod tests {
         second.read_with(|memory| io::Read::read(&mut &b"abc"[..], memory)).unwrap();
         second.discard(1);
         assert_eq!(&*second, b"bc");
-    }
-
-    #[test]
-    fn used_objects_are_kept_and_the_rest_are_freed_gradually() {
-        let free = FreeList::default();
-        let pooled = || free.free.borrow().len();
-        (0..300).for_each(|object| free.put(object));
-        assert_eq!(pooled(), FREE_MAX);
-        // The first call only records the count.
-        free.shrink();
-        assert_eq!(pooled(), 256);
-        let mut left = Vec::new();
-        for _ in 0..5 {
-            // Two objects are used again and again.
-            for object in [free.take().unwrap(), free.take().unwrap()] {
-                free.put(object);
-            }
-            free.shrink();
-            left.push(pooled());
-        }
-        assert_eq!(left, [65, 17, 5, 2, 2]);
-        (0..4).for_each(|_| free.shrink());
-        assert_eq!(pooled(), 0);
     }
 }

@@ -16,17 +16,20 @@ use bytes::{Buf, Bytes};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::{
-    generation::session::{CloseReason, reset_on_close},
     metrics::{AppMetrics, LocalCounter},
-    net::stream::Stream,
+    net::{
+        close::{CloseReason, reset_on_close},
+        stream::Stream,
+    },
     runtime::{
         buffers::Buffer,
         clock::{Expiry, Timer},
     },
     tcp::{
         self, CloseTracker, CopyError, CopyResult, DirectionState, Streams,
-        linger::{self, SendQueues},
+        linger::{self, STALL_TIMEOUT, SendQueues},
     },
+    upstream::h2::ClientStreamIo,
     worker::Worker,
 };
 
@@ -272,4 +275,18 @@ impl<'a> Direction<'a> {
         }
         self.filled = 0..0;
     }
+}
+
+/// An incomplete stream is reset when it is dropped (RFC 9113 §5.4.2).
+impl UpstreamIo for ClientStreamIo {
+    /// RST_STREAM follows the data in order, so data can be lost only when the process exits.
+    async fn wait_delivered(&mut self, worker: &Worker, timer: &Timer) {
+        if worker.is_stopping() {
+            let delivered = poll_fn(|cx| self.poll_delivered(cx));
+            let _delivered_or_timed_out =
+                worker.clock.timeout_at(timer, worker.clock.after(STALL_TIMEOUT), delivered).await;
+        }
+    }
+
+    fn reset(&self) {}
 }

@@ -12,8 +12,8 @@ use super::*;
 use crate::{
     limit::admission::Admission,
     runtime::clock::TICK,
-    upstream::balance::Strategies,
-    worker::{HandshakeLimits, RequestCounts, Worker, WorkerShared, overload::Overload},
+    upstream::{balance::Strategies, local_apps::RequestCounts},
+    worker::{HandshakeLimits, Worker, WorkerShared, overload::Overload},
 };
 
 const BULK_BYTES: usize = 6 << 20;
@@ -21,7 +21,7 @@ const BULK_BYTES: usize = 6 << 20;
 fn worker() -> Worker {
     let shared = WorkerShared {
         strategies: Strategies::default(),
-        layers: crate::Layers::default(),
+        layers: crate::generation::layers::Layers::default(),
         filters: Default::default(),
         overload: Overload::new(Some(0)),
         admission: Arc::new(Admission::new(0, 0, 0)),
@@ -29,7 +29,7 @@ fn worker() -> Worker {
         shutdown_idle_millis: 0.into(),
         heartbeats: vec![0.into()],
         listener_restarts: 0.into(),
-        request_counts: RequestCounts::default(),
+        request_counts: Arc::default(),
         acme_challenges: Default::default(),
         quic: Default::default(),
         reset_secret: Default::default(),
@@ -51,7 +51,7 @@ async fn send_bulk(worker: &Worker) -> (u64, u64) {
     let (mut client, client_near) = pair().await;
     let (mut upstream, upstream_near) = pair().await;
     let sent: Vec<u8> = (0..BULK_BYTES).map(|i| (i / 7 + i / 4096).to_le_bytes()[0]).collect();
-    let metrics = worker.app_metrics(&"app".into());
+    let metrics = worker.apps.metrics(&worker, &"app".into());
     let streams = Streams { client: client_near, upstream: upstream_near };
     let timer = worker.clock.timer();
     let before = (metrics.received_client.pending(), metrics.sent_upstream.pending());
@@ -100,7 +100,7 @@ async fn upstream_socket_options_are_deferred_until_they_are_needed() {
         let socket = SockRef::from(&streams.upstream);
         (socket.tcp_nodelay().unwrap(), socket.keepalive().unwrap())
     };
-    let metrics = worker.app_metrics(&"app".into());
+    let metrics = worker.apps.metrics(&worker, &"app".into());
     let timer = worker.clock.timer();
     let deferred =
         DeferredOptions { keepalive: Some(TcpKeepalive::new().with_time(Duration::from_secs(10))) };

@@ -14,8 +14,9 @@ use rustls::{
 };
 use x509_parser::{prelude::FromDer as _, revocation_list::CertificateRevocationList};
 
-use super::{client_verifier, files, pem::Pem};
+use super::{client_verifier, files};
 use crate::{
+    certificate::pem::Pem,
     config::{ClientAuth, TlsConfig},
     files::watch::{self, DisplayPath},
     secret::Secret,

@@ -22,15 +22,18 @@ use x509_parser::{
     revocation_list::CertificateRevocationList,
 };
 
-use super::{certificates, error, pem::Pem, provider};
-use crate::{certificate::select::Validity, config::ClientAuth};
+use super::error;
+use crate::{
+    certificate::{chain, pem::Pem, provider, select::Validity},
+    config::ClientAuth,
+};
 
 type Crl = CertificateRevocationListDer<'static>;
 type Verifier = Arc<dyn ClientCertVerifier>;
 
 /// Returns the verifier for clients of the CAs in `bundle`. If a CA has several CRLs, the first is used.
 pub(super) fn build(bundle: &Pem<'_>, crls: &[Crl], mode: ClientAuth) -> Result<Verifier, String> {
-    let anchors = certificates::roots(bundle)?.roots;
+    let anchors = chain::roots(bundle)?.roots;
     let ders: Vec<_> = bundle.certificates()?.into_iter().map(|(_, der)| der).collect();
     let cas = anchors.into_iter().zip(&ders).map(|(anchor, der)| Ca {
         anchor,

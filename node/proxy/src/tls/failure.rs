@@ -4,7 +4,7 @@ use std::{cell::Cell, fmt, io, net::SocketAddr, sync::Arc};
 
 use rustls::{AlertDescription, CertificateError, Error, PeerIncompatible};
 
-use crate::metrics;
+use crate::metrics::{self, families::HANDSHAKE_FAILURE_REASONS};
 
 /// Minimum time between two log lines of one worker for one reason, in milliseconds. Scanners cause failures constantly.
 const LOG_INTERVAL_MS: u64 = 1_000;
@@ -29,25 +29,6 @@ pub(crate) enum FailureReason {
     Other,
 }
 
-/// The values of the label `reason`, in the order of [`FailureReason`].
-pub(crate) const REASONS: [&str; 15] = [
-    "not_tls",
-    "unknown_server_name",
-    "no_certificate",
-    "protocol_version",
-    "no_common_cipher",
-    "no_common_alpn",
-    "client_certificate_missing",
-    "client_certificate_untrusted",
-    "client_certificate_expired",
-    "client_certificate_revoked",
-    "client_certificate_invalid",
-    "rejected_by_client",
-    "closed",
-    "timeout",
-    "other",
-];
-
 /// A failed TLS handshake with a client.
 pub(crate) struct HandshakeFailure<'a> {
     pub(crate) app: &'a Arc<str>,
@@ -60,13 +41,13 @@ pub(crate) struct HandshakeFailure<'a> {
 /// Rate limits one worker's handshake failure logs. For each reason, holds the next time to log and the number of
 /// suppressed lines.
 #[derive(Default)]
-pub(crate) struct FailureLog([Cell<(u64, u64)>; REASONS.len()]);
+pub(crate) struct FailureLog([Cell<(u64, u64)>; HANDSHAKE_FAILURE_REASONS.len()]);
 
 impl FailureLog {
     /// Counts a failure, and logs it at info level unless it is rate limited. `now` is the time of the worker's clock.
     pub(crate) fn record(&self, now: u64, failure: &HandshakeFailure<'_>) {
         let HandshakeFailure { app, client, server_name, reason, error } = *failure;
-        let (state, label) = (&self.0[reason as usize], REASONS[reason as usize]);
+        let (state, label) = (&self.0[reason as usize], HANDSHAKE_FAILURE_REASONS[reason as usize]);
         metrics::tls_handshake_failed(app, label);
         let (next, suppressed) = state.get();
         // Health checks connect and close all the time.

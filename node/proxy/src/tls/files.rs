@@ -6,10 +6,9 @@ use std::{
 };
 
 use crate::{
-    certificate::store::Entry,
+    certificate::{pem::Pem, store::Entry},
     config::{CertificateSource, TlsConfig},
     files::watch::{self, FileStamp},
-    tls::pem::Pem,
 };
 
 /// Maximum number of certificates in one directory.

@@ -10,10 +10,10 @@ use rustls::{
     sign::CertifiedKey,
 };
 
-use super::{certificates, files};
+use super::{files, load};
 use crate::{
     certificate::{
-        self,
+        self, chain,
         select::{Kind, Rank, Request},
         store::{Entry, Ranked, Store, wildcard_of},
     },
@@ -46,7 +46,7 @@ struct StoreHosts {
 impl Resolver {
     /// Loads the certificates in `config`. Fails if there is none at all, of any kind, for the hosts of the port.
     pub(super) fn load(config: &TlsConfig) -> Result<Resolver, String> {
-        let listed = certificates::load(config)?;
+        let listed = load::load(config)?;
         for entry in &listed {
             metrics::certificate(&entry.name, entry.facts.not_before, entry.facts.not_after);
         }

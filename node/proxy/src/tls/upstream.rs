@@ -13,10 +13,9 @@ use std::{
 use arc_swap::ArcSwap;
 use rustls::{ClientConfig, pki_types::ServerName};
 
-use super::{
-    certificates, error, files, no_verification::NoVerification, pem::Pem, provider, resolver::Resolver,
-};
+use super::{error, files, no_verification::NoVerification, resolver::Resolver};
 use crate::{
+    certificate::{chain, pem::Pem, provider},
     config::{CertificateSource, PoolConfig, TlsConfig, UpstreamProtocol, UpstreamTls},
     files::watch::{ChangeDetector, FileStamp},
     metrics,
@@ -189,9 +188,9 @@ fn client_config(
         .map_err(|error| error.to_string())?;
     let builder = match (skip_verification, tls.ca.as_os_str().is_empty()) {
         (true, _) => builder.dangerous().with_custom_certificate_verifier(Arc::new(NoVerification(provider))),
-        (false, true) => builder.with_root_certificates(certificates::system_roots()?),
+        (false, true) => builder.with_root_certificates(chain::system_roots()?),
         (false, false) => {
-            builder.with_root_certificates(certificates::roots(&Pem::read(&files::ca_path(&tls.ca))?)?)
+            builder.with_root_certificates(chain::roots(&Pem::read(&files::ca_path(&tls.ca))?)?)
         }
     };
     let mut config = match &tls.identity {

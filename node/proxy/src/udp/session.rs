@@ -6,13 +6,12 @@ use super::batch::LocalAddr;
 use crate::{
     access_log::{Reason, RecordBuilder},
     generation::{
-        session::{AdmittedConnection, CloseReason},
+        session::AdmittedConnection,
         state::{GenerationGuard, WorkerConfig},
     },
-    metrics::{AppMetrics, UdpMetrics},
-    net::address::Address,
-    tcp::UpstreamGuard,
-    upstream::connect::{Outcome, SessionEndpoint},
+    metrics::{AppMetrics, Outcome, UdpMetrics},
+    net::{address::Address, close::CloseReason},
+    upstream::{conn::UpstreamGuard, connect::SessionEndpoint},
     worker::Worker,
 };
 
@@ -214,5 +213,5 @@ pub(super) fn start_record(
     client: SocketAddr,
     port: u16,
 ) -> Option<Box<RecordBuilder>> {
-    RecordBuilder::for_session(worker, config, || (Some(client.ip()), port, None))
+    config.log_session(worker, || (Some(client.ip()), port, None))
 }

@@ -14,13 +14,12 @@ use std::{
 
 use crate::{
     config::{CheckKind, PoolConfig, TcpKeepalive, UpstreamProtocol},
-    http::{h2::client::ClientConn, upstream_conn::UpstreamConn},
     metrics::{AppMetrics, TargetDetailMetrics, TargetMetrics},
     net::{address::Address, stream::Stream},
     runtime::clock::millis,
+    services::Services,
     tls::upstream::UpstreamTransport,
-    upstream::{concurrency_limit::Permit, ewma::Latency},
-    worker::Worker,
+    upstream::{concurrency_limit::Permit, conn::UpstreamConn, ewma::Latency, h2::ClientConn},
 };
 
 mod multiplexed;
@@ -203,8 +202,9 @@ impl LocalEndpoint {
         }
     }
 
-    pub(crate) fn request_metrics(&self, worker: &Worker, app: &Arc<str>) -> &TargetDetailMetrics {
-        self.request_metrics.get_or_init(|| worker.registry.add(TargetDetailMetrics::new(app, &self.target)))
+    pub(crate) fn request_metrics(&self, services: &Services, app: &Arc<str>) -> &TargetDetailMetrics {
+        self.request_metrics
+            .get_or_init(|| services.registry.add(TargetDetailMetrics::new(app, &self.target)))
     }
 
     pub(crate) fn pending(&self) -> u32 {

@@ -27,8 +27,6 @@ use std::{
 };
 
 use futures_util::future::{Either, select};
-#[cfg(target_os = "linux")]
-use socket2::SockRef;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use tokio::{
     io::Interest,
@@ -40,20 +38,23 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     access_log::AttemptLog,
-    config::UpstreamProtocol,
-    generation::state::{EndpointView, LocalPool, PickError, WorkerConfig},
-    metrics::AppMetrics,
+    config::{Limits, UpstreamProtocol},
+    metrics::{AppMetrics, Outcome},
     net::{address::Address, socket::self_connect::reject_self_connect, stream::Stream},
     runtime::clock::{Clock, Expiry, Timer},
+    services::Services,
     upstream::{
         Endpoint,
-        concurrency_limit::{self, Permit},
+        concurrency_limit::{self, ConcurrencyLimits, Permit},
         conn_pool::{InFlight, LocalEndpoint},
         endpoint_stats::EndpointStats,
+        pool::{EndpointView, LocalPool, PickError},
         scale_to,
     },
-    worker::Worker,
 };
+
+#[cfg(target_os = "linux")]
+use socket2::SockRef;
 
 /// How long to wait for one address before the other family is tried as well (RFC 8305 §5, Connection Attempt Delay).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
@@ -127,20 +128,27 @@ pub(crate) enum QueueError<E> {
     Cancelled(E),
 }
 
+/// The limits and the counters of an app's queue of pending requests.
+#[derive(Clone, Copy)]
+pub(crate) struct PendingQueue<'a> {
+    pub(crate) limits: &'a Limits,
+    pub(crate) concurrency: Option<&'a Arc<ConcurrencyLimits>>,
+    pub(crate) metrics: &'a Rc<AppMetrics>,
+}
+
 impl PendingGuard {
     /// Counts one more pending request; `None` if the queue is full or queueing is disabled.
-    pub(crate) fn acquire(worker: &Worker, serving: &WorkerConfig) -> Option<PendingGuard> {
-        let generation = &serving.local.generation;
-        let limits = &generation.config.limits;
-        let permit = generation.concurrency_limits.as_ref().filter(|_| !limits.pending_timeout.is_zero());
+    pub(crate) fn acquire(services: &Services, queue: PendingQueue<'_>) -> Option<PendingGuard> {
+        let PendingQueue { limits, concurrency, metrics } = queue;
+        let permit = concurrency.filter(|_| !limits.pending_timeout.is_zero());
         let Some(permit) =
             permit.and_then(|concurrency_limits| concurrency_limits.try_acquire_pending(limits.max_pending))
         else {
-            worker.limit_metrics.pending.inc();
+            services.limit_metrics.pending.inc();
             return None;
         };
-        serving.local.metrics.pending.inc();
-        Some(PendingGuard(Rc::clone(&serving.local.metrics), permit))
+        metrics.pending.inc();
+        Some(PendingGuard(Rc::clone(metrics), permit))
     }
 }
 
@@ -154,11 +162,11 @@ impl Drop for PendingGuard {
 struct RetryPermit<'a>(&'a Cell<usize>);
 
 impl RetryPermit<'_> {
-    fn acquire(worker: &Worker) -> Option<RetryPermit<'_>> {
-        let waiting = worker.connect_retries_waiting.get();
+    fn acquire(services: &Services) -> Option<RetryPermit<'_>> {
+        let waiting = services.connect_retries_waiting.get();
         (waiting < CONNECT_RETRIES_WAITING_MAX).then(|| {
-            worker.connect_retries_waiting.set(waiting + 1);
-            RetryPermit(&worker.connect_retries_waiting)
+            services.connect_retries_waiting.set(waiting + 1);
+            RetryPermit(&services.connect_retries_waiting)
         })
     }
 }
@@ -196,45 +204,29 @@ impl SessionEndpoint {
     }
 
     /// Reports the outcome, as [`Attempts::report`] does.
-    pub(crate) fn report(&self, worker: &Worker, outcome: Outcome) {
+    pub(crate) fn report(&self, services: &Services, outcome: Outcome) {
         if let Some(record) = &self.stats {
-            record.report(worker.index, outcome, self.is_half_open);
+            record.report(services.index, outcome, self.is_half_open);
         }
         let Some(at) = self.picked_at else { return };
         let (endpoint, elapsed) = (&self.in_flight.0, at.elapsed());
-        endpoint.observe(worker.clock.now(), elapsed, outcome != Outcome::Success);
+        endpoint.observe(services.clock.now(), elapsed, outcome != Outcome::Success);
         if let Some(app) = &self.metrics_app {
-            endpoint.request_metrics(worker, app).record(outcome, elapsed);
-        }
-    }
-}
-
-/// The outcome of a session or request at its endpoint.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Outcome {
-    Success,
-    /// The endpoint responded with a server error other than 502, 503 or 504.
-    Error,
-    /// The endpoint was unreachable, timed out, reset the connection, or responded with 502, 503 or 504.
-    Failed,
-}
-
-impl Outcome {
-    /// Classifies an HTTP status code. 502, 503 and 504 mean that the endpoint cannot serve requests.
-    pub(crate) fn from_status(status: u16) -> Outcome {
-        match status {
-            502..=504 => Outcome::Failed,
-            500.. => Outcome::Error,
-            _ => Outcome::Success,
+            endpoint.request_metrics(services, app).record(outcome, elapsed);
         }
     }
 }
 
 impl<'a> Attempts<'a> {
-    pub(crate) fn new(worker: &Worker, pool: &'a LocalPool, key: Option<u64>, deadline: u64) -> Attempts<'a> {
+    pub(crate) fn new(
+        services: &Services,
+        pool: &'a LocalPool,
+        key: Option<u64>,
+        deadline: u64,
+    ) -> Attempts<'a> {
         Attempts {
             pool,
-            view: pool.view(worker),
+            view: pool.view(services),
             key,
             tried: Vec::new(),
             deadline,
@@ -247,12 +239,12 @@ impl<'a> Attempts<'a> {
 
     /// Prepares the attempts of a TCP session. The caller sets the socket options later, once they are needed.
     pub(crate) fn for_session(
-        worker: &Worker,
+        services: &Services,
         pool: &'a LocalPool,
         key: Option<u64>,
         deadline: u64,
     ) -> Attempts<'a> {
-        Attempts { options: SocketOptionTiming::Later, ..Attempts::new(worker, pool, key, deadline) }
+        Attempts { options: SocketOptionTiming::Later, ..Attempts::new(services, pool, key, deadline) }
     }
 
     /// Requires this HTTP version from endpoints that negotiate the version by ALPN.
@@ -285,21 +277,21 @@ impl<'a> Attempts<'a> {
     }
 
     /// Picks an endpoint. Fails if other requests are already queued for capacity, because they take precedence.
-    pub(crate) fn pick(&self, worker: &Worker) -> Result<PickedEndpoint, PickError> {
+    pub(crate) fn pick(&self, services: &Services) -> Result<PickedEndpoint, PickError> {
         match self.pool.wait_queue() {
             Some(queue) if !queue.is_empty() => Err(PickError::AtCapacity),
-            Some(_) | None => self.pick_bypassing_queue(worker),
+            Some(_) | None => self.pick_bypassing_queue(services),
         }
     }
 
     /// Picks an endpoint even if other requests are queued for capacity.
-    fn pick_bypassing_queue(&self, worker: &Worker) -> Result<PickedEndpoint, PickError> {
-        let mut picked = self.pool.pick(worker, &self.view, self.key, &self.tried)?;
+    fn pick_bypassing_queue(&self, services: &Services) -> Result<PickedEndpoint, PickError> {
+        let mut picked = self.pool.pick(services, &self.view, self.key, &self.tried)?;
         if self.view.set.has_dual_stack {
-            picked = self.prefer_faster_family(worker, picked);
+            picked = self.prefer_faster_family(services, picked);
         }
         if self.view.set.has_half_open {
-            picked = self.pick_with_trial_permit(worker, picked)?;
+            picked = self.pick_with_trial_permit(services, picked)?;
         }
         Ok(self.start_attempt(picked))
     }
@@ -320,7 +312,7 @@ impl<'a> Attempts<'a> {
     /// another endpoint for which that is true.
     fn pick_with_trial_permit(
         &self,
-        worker: &Worker,
+        services: &Services,
         mut picked: IndexAndPermit,
     ) -> Result<IndexAndPermit, PickError> {
         let mut excluded = self.tried.clone();
@@ -330,33 +322,35 @@ impl<'a> Attempts<'a> {
                 return Ok(picked);
             }
             excluded.push(picked.0);
-            picked = self.pool.pick(worker, &self.view, self.key, &excluded)?;
+            picked = self.pool.pick(services, &self.view, self.key, &excluded)?;
         }
     }
 
     /// Replaces an address that recently lost a Happy Eyeballs race with one of the other family of the same host.
-    fn prefer_faster_family(&self, worker: &Worker, picked: IndexAndPermit) -> IndexAndPermit {
-        let is_slow = |index: u32| self.view.endpoints[index as usize].is_slow(worker.clock.now());
+    fn prefer_faster_family(&self, services: &Services, picked: IndexAndPermit) -> IndexAndPermit {
+        let is_slow = |index: u32| self.view.endpoints[index as usize].is_slow(services.clock.now());
         if !is_slow(picked.0) {
             return picked;
         }
-        self.pick_other_family(worker, picked.0).filter(|(fallback, _)| !is_slow(*fallback)).unwrap_or(picked)
+        self.pick_other_family(services, picked.0)
+            .filter(|(fallback, _)| !is_slow(*fallback))
+            .unwrap_or(picked)
     }
 
     /// Waits in FIFO order until an endpoint has capacity. The wait is cancelled when `poll_cancel` is ready.
     pub(crate) async fn wait_for_capacity<E>(
         &mut self,
-        worker: &Worker,
-        serving: &WorkerConfig,
+        services: &Services,
+        pending: PendingQueue<'_>,
         poll_cancel: impl FnMut(&mut Context<'_>) -> Poll<E>,
     ) -> Result<PickedEndpoint, QueueError<E>> {
         let Some(queue) = self.pool.wait_queue().map(Arc::clone) else { return Err(QueueError::NoEndpoint) };
-        worker.limit_metrics.target_hard.inc();
-        let waiting = PendingGuard::acquire(worker, serving).ok_or(QueueError::Full)?;
+        services.limit_metrics.target_hard.inc();
+        let waiting = PendingGuard::acquire(services, pending).ok_or(QueueError::Full)?;
         let attempt = || {
             // Addresses may have been added in the meantime.
-            self.view = self.pool.view(worker);
-            match self.pick_bypassing_queue(worker) {
+            self.view = self.pool.view(services);
+            match self.pick_bypassing_queue(services) {
                 Err(PickError::AtCapacity) => None,
                 decided => Some(decided),
             }
@@ -369,16 +363,16 @@ impl<'a> Attempts<'a> {
     /// Picks an untried endpoint for a retry, or any endpoint if all were tried, and sets the new connect deadline.
     pub(crate) fn pick_for_retry(
         &mut self,
-        worker: &Worker,
+        services: &Services,
         failed: &PickedEndpoint,
         deadline: u64,
     ) -> Option<PickedEndpoint> {
         self.deadline = deadline;
-        if let Some(next) = self.pick_replacement(worker, failed) {
+        if let Some(next) = self.pick_replacement(services, failed) {
             return Some(next);
         }
         self.tried.clear();
-        self.pick_bypassing_queue(worker).ok()
+        self.pick_bypassing_queue(services).ok()
     }
 
     /// Sets the connect deadline, for an endpoint that was picked after a wait.
@@ -392,19 +386,19 @@ impl<'a> Attempts<'a> {
     }
 
     /// Reports the outcome at the picked endpoint. Call this once per attempt.
-    pub(crate) fn report(&self, worker: &Worker, picked: &PickedEndpoint, outcome: Outcome) {
+    pub(crate) fn report(&self, services: &Services, picked: &PickedEndpoint, outcome: Outcome) {
         let Endpoint { stats, is_half_open, .. } = &self.view.set.endpoints[picked.index as usize];
         if let Some(stats) = stats {
-            stats.report(worker.index, outcome, *is_half_open);
+            stats.report(services.index, outcome, *is_half_open);
         }
         if let Some(attempt_log) = self.attempt_log {
             attempt_log.record_outcome(&picked.in_flight.0.address, outcome);
         }
         if let Some(at) = picked.picked_at {
             let (endpoint, elapsed) = (&picked.in_flight.0, at.elapsed());
-            endpoint.observe(worker.clock.now(), elapsed, outcome != Outcome::Success);
+            endpoint.observe(services.clock.now(), elapsed, outcome != Outcome::Success);
             if self.pool.has_target_metrics {
-                endpoint.request_metrics(worker, &self.pool.app).record(outcome, elapsed);
+                endpoint.request_metrics(services, &self.pool.app).record(outcome, elapsed);
             }
         }
     }
@@ -426,18 +420,18 @@ impl<'a> Attempts<'a> {
     /// connected to. If every endpoint refuses the connection, all are retried for up to [`REFUSED_RETRY_MAX`].
     pub(crate) async fn connect(
         &mut self,
-        worker: &Worker,
+        services: &Services,
         timer: &Timer,
         picked: &mut PickedEndpoint,
     ) -> Result<Stream, ConnectError> {
         let mut had_other_failure = false;
         loop {
             let is_dual_stack = self.view.set.endpoints[picked.index as usize].dual_stack.is_some();
-            let until = self.attempt_deadline(worker.clock.now(), if is_dual_stack { 2 } else { 1 });
+            let until = self.attempt_deadline(services.clock.now(), if is_dual_stack { 2 } else { 1 });
             let result = match is_dual_stack {
                 false => {
                     connect(
-                        &worker.clock,
+                        &services.clock,
                         timer,
                         until,
                         &picked.in_flight.0,
@@ -447,7 +441,7 @@ impl<'a> Attempts<'a> {
                     .await
                 }
                 // Box the race: few targets are dual-stack names, and this keeps the future small for all others.
-                true => Box::pin(self.race(worker, timer, until, picked)).await,
+                true => Box::pin(self.race(services, timer, until, picked)).await,
             };
             let mut error = match result {
                 Ok(stream) => return Ok(stream),
@@ -464,14 +458,14 @@ impl<'a> Attempts<'a> {
             };
             // During backoff, endpoints that still refuse connections were already reported as failed.
             if self.backoff.is_zero() {
-                self.report(worker, picked, Outcome::Failed);
+                self.report(services, picked, Outcome::Failed);
             }
-            if worker.clock.now() >= self.deadline {
+            if services.clock.now() >= self.deadline {
                 error = ConnectError::Timeout;
-            } else if let Some(next) = self.pick_replacement(worker, picked) {
+            } else if let Some(next) = self.pick_replacement(services, picked) {
                 *picked = next;
                 continue;
-            } else if !had_other_failure && let Some(next) = self.pick_after_backoff(worker, timer).await {
+            } else if !had_other_failure && let Some(next) = self.pick_after_backoff(services, timer).await {
                 *picked = next;
                 continue;
             }
@@ -481,18 +475,18 @@ impl<'a> Attempts<'a> {
 
     /// Picks any endpoint again after a backoff that doubles each time. Returns `None` if time has run out or too many
     /// requests are already backing off.
-    async fn pick_after_backoff(&mut self, worker: &Worker, timer: &Timer) -> Option<PickedEndpoint> {
+    async fn pick_after_backoff(&mut self, services: &Services, timer: &Timer) -> Option<PickedEndpoint> {
         let delay = if self.backoff.is_zero() { REFUSED_BACKOFF_MIN } else { self.backoff * 2 };
         if delay * 2 > REFUSED_RETRY_MAX {
             return None;
         }
         self.backoff = delay;
-        let retry_permit = RetryPermit::acquire(worker)?;
-        worker.clock.timeout_at(timer, self.deadline, sleep(delay)).await.ok()?;
+        let retry_permit = RetryPermit::acquire(services)?;
+        services.clock.timeout_at(timer, self.deadline, sleep(delay)).await.ok()?;
         drop(retry_permit);
         self.tried.clear();
-        self.view = self.pool.view(worker);
-        self.pick_bypassing_queue(worker).ok()
+        self.view = self.pool.view(services);
+        self.pick_bypassing_queue(services).ok()
     }
 
     /// Connects to `picked` and, after `ATTEMPT_DELAY`, also to an address of the host's other family. `picked` is
@@ -500,18 +494,18 @@ impl<'a> Attempts<'a> {
     /// reported.
     async fn race(
         &mut self,
-        worker: &Worker,
+        services: &Services,
         timer: &Timer,
         until: u64,
         picked: &mut PickedEndpoint,
     ) -> Result<Stream, AttemptError> {
-        let (clock, options, required_protocol) = (&worker.clock, self.options, self.required_protocol);
+        let (clock, options, required_protocol) = (&services.clock, self.options, self.required_protocol);
         let first = Rc::clone(&picked.in_flight.0);
         let mut primary = pin!(connect(clock, timer, until, &first, options, required_protocol));
         if let Either::Left((result, _)) = select(&mut primary, pin!(sleep(ATTEMPT_DELAY))).await {
             return result;
         }
-        let Some(fallback) = self.pick_other_family(worker, picked.index) else { return primary.await };
+        let Some(fallback) = self.pick_other_family(services, picked.index) else { return primary.await };
         let fallback = self.start_attempt(fallback);
         let second = Rc::clone(&fallback.in_flight.0);
         let secondary = pin!(connect(clock, timer, until, &second, options, required_protocol));
@@ -524,29 +518,29 @@ impl<'a> Attempts<'a> {
                 Err(AttemptError::Expired(Expiry::Aborted))
             }
             Either::Left((Err(_), secondary)) => {
-                self.mark_failed(worker, std::mem::replace(picked, fallback));
+                self.mark_failed(services, std::mem::replace(picked, fallback));
                 secondary.await
             }
             Either::Right((Ok(stream), _)) => {
                 first.app_metrics.connects_lost.inc();
                 first.mark_slow_until(clock.after(FAMILY_PREFERENCE_TTL));
-                self.mark_failed(worker, std::mem::replace(picked, fallback));
+                self.mark_failed(services, std::mem::replace(picked, fallback));
                 Ok(stream)
             }
             Either::Right((Err(_), primary)) => {
-                self.mark_failed(worker, fallback);
+                self.mark_failed(services, fallback);
                 primary.await
             }
         }
     }
 
-    fn mark_failed(&mut self, worker: &Worker, failed: PickedEndpoint) {
-        self.report(worker, &failed, Outcome::Failed);
+    fn mark_failed(&mut self, services: &Services, failed: PickedEndpoint) {
+        self.report(services, &failed, Outcome::Failed);
         self.tried.push(failed.index);
     }
 
     /// Picks an untried address of the same host in the other address family.
-    fn pick_other_family(&self, worker: &Worker, original: u32) -> Option<IndexAndPermit> {
+    fn pick_other_family(&self, services: &Services, original: u32) -> Option<IndexAndPermit> {
         let set = &self.view.set;
         let original = &set.endpoints[original as usize];
         let family = |endpoint: &Endpoint| endpoint.address.inet().map(|address| address.is_ipv6());
@@ -559,20 +553,20 @@ impl<'a> Attempts<'a> {
                 && !self.tried.contains(index)
         };
         let alternatives = || set.available.iter().chain(&set.reserve).copied().filter(is_other_family);
-        let index = alternatives().nth(scale_to(worker.random(), alternatives().count()))?;
+        let index = alternatives().nth(scale_to(services.random(), alternatives().count()))?;
         Some((index, self.pool.acquire_permit(&self.view, index).ok()?))
     }
 
     /// Marks the failed endpoint as tried and picks another one.
-    fn pick_replacement(&mut self, worker: &Worker, failed: &PickedEndpoint) -> Option<PickedEndpoint> {
+    fn pick_replacement(&mut self, services: &Services, failed: &PickedEndpoint) -> Option<PickedEndpoint> {
         self.tried.push(failed.index);
         if self.view.set.endpoints[failed.index as usize].dual_stack.is_some()
-            && let Some(fallback) = self.pick_other_family(worker, failed.index)
+            && let Some(fallback) = self.pick_other_family(services, failed.index)
         {
             return Some(self.start_attempt(fallback));
         }
         // The request may bypass the queue, because it was already admitted once.
-        self.pick_bypassing_queue(worker).ok()
+        self.pick_bypassing_queue(services).ok()
     }
 
     /// Returns the deadline of the next connection attempt. An unresponsive endpoint must leave time for the others, so
@@ -691,7 +685,7 @@ async fn dial_tcp(
     options: SocketOptionTiming,
 ) -> io::Result<TcpStream> {
     let socket = open(Domain::for_address(address), Some(Protocol::TCP))?;
-    crate::Mark::Proxied.set(&socket);
+    crate::net::socket::mark::Mark::Proxied.set(&socket);
     if options == SocketOptionTiming::Now {
         socket.set_tcp_nodelay(true)?;
         #[cfg(target_os = "linux")]

@@ -10,7 +10,7 @@ use std::sync::{
 
 use tokio::sync::Notify;
 
-use crate::{config::PoolConfig, upstream::connect::Outcome};
+use crate::{config::PoolConfig, metrics::Outcome};
 
 /// Outcome counters of one endpoint. They exist only if the pool uses outlier detection or a circuit breaker.
 #[derive(Debug)]

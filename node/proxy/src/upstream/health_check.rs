@@ -23,10 +23,10 @@ use tokio::{
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use crate::{
-    config::CheckKind,
+    config::{CheckKind, ProxyVersion},
     net::{
         address::Address,
-        proxy_protocol::{self, ProxyVersion, Tlvs},
+        proxy_protocol::{self, Tlvs},
         socket::self_connect::reject_self_connect,
     },
     tls::{error, upstream::UpstreamTransport},
@@ -72,7 +72,7 @@ async fn run_without_timeout(probe: &Probe) -> Result<(), String> {
     let stream = match &probe.address {
         Address::Inet(address) => TcpStream::connect(address)
             .await
-            .inspect(|stream| crate::Mark::Proxied.set(stream))
+            .inspect(|stream| crate::net::socket::mark::Mark::Proxied.set(stream))
             .and_then(|stream| reject_self_connect(&stream, *address).map(|()| stream)),
         Address::Unix(path) => dial_unix(path).await,
     };
@@ -179,7 +179,7 @@ where
         .map_err(|err| format!("failed to build the request for `{path}` on `{host}`: {err}"))?;
     // Only the status matters, and a response that the proxy accepts for traffic must not fail the check.
     let mut client = http1::Builder::new();
-    client.max_headers(crate::http::head::response::HEADERS_MAX).ignore_invalid_headers_in_responses(true);
+    client.max_headers(flotilla_http::head::response::HEADERS_MAX).ignore_invalid_headers_in_responses(true);
     let (mut sender, connection) =
         client.handshake(TokioIo::new(stream)).await.map_err(|err| describe_http_error(&err))?;
     let mut response = pin!(sender.send_request(request));

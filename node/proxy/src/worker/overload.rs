@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use crate::runtime::window_budget::WindowBudget;
+use flotilla_http::window_budget::WindowBudget;
 
 /// Interval between memory samples. A sample takes about ten microseconds.
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);

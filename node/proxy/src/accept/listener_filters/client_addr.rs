@@ -6,12 +6,13 @@ use bytes::BytesMut;
 use socket2::SockRef;
 use tokio::{io::Interest, net::TcpStream};
 
-use super::{DownstreamInfo, RejectReason};
+use super::RejectReason;
 use crate::{
     config::ProxyProtocol,
     generation::state::WorkerConfig,
     limit::admission::ConnectionPermit,
     net::proxy_protocol::{self, Header, ParseError, ParseOutcome},
+    port::info::DownstreamInfo,
     runtime::clock::{Expiry, Timer},
     worker::Worker,
 };

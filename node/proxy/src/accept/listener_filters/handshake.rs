@@ -7,27 +7,22 @@ use rustls::{HandshakeKind, ProtocolVersion};
 use tokio::net::TcpStream;
 use tokio_rustls::StartHandshake;
 
-use super::{
-    DownstreamInfo, TlsSession,
-    admit::{admit_to_app, reject},
-    hello,
-};
+use super::hello;
 use crate::{
     accept::client_hello::{self, PeekResult},
     config::{Protocol, TlsVersion},
-    generation::{
-        session::{AdmittedConnection, CloseReason},
-        state::WorkerConfig,
-    },
+    generation::{session::AdmittedConnection, state::WorkerConfig},
     limit::admission::ConnectionPermit,
     metrics::TlsMetrics,
-    net::stream::Stream,
-    port::{LocalBinding, LocalPort, ServerName},
-    runtime::clock::{Expiry, Timer},
-    tls::{
-        client::TlsClient,
-        failure::{FailureReason, HandshakeFailure},
+    net::{close::CloseReason, stream::Stream},
+    port::{
+        LocalBinding, LocalPort, ServerName,
+        admit::{admit_to_app, reject},
+        info::{DownstreamInfo, TlsSession},
+        tls_client::TlsClient,
     },
+    runtime::clock::{Expiry, Timer},
+    tls::failure::{FailureReason, HandshakeFailure},
     worker::Worker,
 };
 

@@ -18,6 +18,7 @@ use rustls::{ServerConfig, server::ResolvesServerCertUsingSni};
 use crate::{
     accept::client_hello::{self, PeekResult},
     generation::split::SplitKey,
+    http::h3::endpoint::initial_crypto,
     port::{ListenerState, ServerName},
     tls,
 };
@@ -33,16 +34,6 @@ const INTERNAL_ERROR: u8 = 80;
 /// Whether a handshake failed because no app serves the server name.
 pub(crate) fn is_unrecognized_name(error: &TransportError) -> bool {
     error.code == TransportErrorCode::crypto(UNRECOGNIZED_NAME)
-}
-
-/// Returns TLS settings for the Initial packets of any connection. Initial keys are not secret (RFC 9001 §5.2).
-pub(crate) fn initial_crypto() -> Arc<QuicServerConfig> {
-    let config = ServerConfig::builder_with_provider(tls::provider())
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .expect("the provider supports TLS 1.3")
-        .with_no_client_auth()
-        .with_cert_resolver(Arc::new(ResolvesServerCertUsingSni::new()));
-    Arc::new(QuicServerConfig::try_from(config).expect("the provider has the QUIC initial cipher suite"))
 }
 
 /// Selects the TLS settings for one connection from its ClientHello.

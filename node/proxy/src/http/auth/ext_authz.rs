@@ -6,6 +6,7 @@
 
 use std::collections::HashMap;
 
+use flotilla_http::head::{Head, KnownHeader};
 use prost::Message;
 
 use super::{
@@ -14,7 +15,6 @@ use super::{
         direct_response::LocalResponse,
         error::ProxyError,
         forward::RequestBuffers,
-        head::{Head, KnownHeader},
         headers::{self, ClientInfo},
     },
     header_mutation::{AppendAction, HeaderMutations},

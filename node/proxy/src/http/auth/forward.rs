@@ -1,6 +1,7 @@
 //! Forward auth: an HTTP subrequest to an external service decides whether a request is allowed. A 2xx allows it and
 //! may add headers to it. Any other response is sent to the client.
 
+use flotilla_http::head::{Head, header_lines::write_line};
 use http::HeaderName;
 
 use super::{
@@ -9,7 +10,6 @@ use super::{
         direct_response::LocalResponse,
         error::ProxyError,
         forward::RequestBuffers,
-        head::{Head, header_lines::write_line},
         headers::{self, ClientInfo},
     },
     subrequest::{AuthRequest, is_forwardable_header, send_auth_request},
@@ -86,6 +86,6 @@ fn denial_response(response: &Head, body: &[u8]) -> LocalResponse {
 
 /// Whether a header may be copied from the response of an authorization service.
 pub(super) fn may_be_copied(name: &str) -> bool {
-    use super::super::head::{KnownHeader, header_kind};
+    use flotilla_http::head::{KnownHeader, header_kind};
     HeaderName::from_bytes(name.as_bytes()).is_ok() && header_kind(name.as_bytes()) == KnownHeader::Other
 }

@@ -1,6 +1,8 @@
 //! Headers that an authorization service adds to a message, and how they combine with existing headers of the same name.
 
-use super::{super::head::Head, forward::may_be_copied};
+use flotilla_http::head::Head;
+
+use super::forward::may_be_copied;
 
 /// How a header is added to a message (Envoy's `HeaderAppendAction`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

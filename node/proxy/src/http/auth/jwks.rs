@@ -310,7 +310,7 @@ async fn get(
     let stream = crate::upstream::connect_within(membership, host, port)
         .await
         .map_err(|error| format!("{}: {error}", RedactedUri(uri)))?;
-    crate::Mark::Proxied.set(&stream);
+    crate::net::socket::mark::Mark::Proxied.set(&stream);
     match tls {
         None => send_get(stream, uri).await,
         Some(config) => {

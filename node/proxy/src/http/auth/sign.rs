@@ -12,7 +12,7 @@ pub struct UnsignedRequest<'a> {
     pub host: &'a str,
     /// The address of the client.
     pub client: IpAddr,
-    pub(crate) head: &'a crate::http::head::Head,
+    pub(crate) head: &'a flotilla_http::head::Head,
 }
 
 impl UnsignedRequest<'_> {

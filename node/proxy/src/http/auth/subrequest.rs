@@ -3,12 +3,13 @@
 
 use std::{future::poll_fn, task::Poll};
 
+use flotilla_http::{h1::Framing, head::Head};
+
 use super::super::{
-    body::{BodyEncoding, BodyReader, BodySource, Framing},
+    body::{BodyEncoding, BodyReader, BodySource},
     connection::{Connection, Downstream},
     error::ProxyError,
     forward::RequestBuffers,
-    head::Head,
     headers,
     subrequest::SubrequestBody,
     upstream::{ConnectionOwner, UpstreamRequest, send_upstream},
@@ -117,7 +118,7 @@ pub(super) async fn send_auth_request<C: Downstream>(
 /// Whether a header may be sent to an authorization service or copied from a response: it must be end-to-end, not
 /// hop-by-hop.
 pub(in crate::http) fn is_forwardable_header(head: &Head, name: &[u8]) -> bool {
-    use super::super::head::{KnownHeader, header_kind};
+    use flotilla_http::head::{KnownHeader, header_kind};
     let is_connection_option = || {
         let mut options = head.tokens(KnownHeader::Connection);
         options.any(|option| option.eq_ignore_ascii_case(name))

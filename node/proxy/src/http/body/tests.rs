@@ -1,3 +1,4 @@
+use flotilla_http::h1::{CHUNK_LINE_MAX, TRAILER_BYTES_MAX};
 use tokio::io::ReadBuf;
 
 use super::*;
@@ -22,10 +23,11 @@ fn feed(mut body: BodyDecoder, wire: &[u8], piece: usize) -> Result<(Vec<u8>, St
             assert!(read_buf.poll_fill(&mut cx, &buffers, &mut piece).is_ready());
         }
         body.decode(&mut read_buf)?;
-        out.extend_from_slice(&read_buf.buffer.as_ref().unwrap()[body.decoded.clone()]);
-        body.decoded = 0..0;
+        out.extend_from_slice(&read_buf.buffer.as_ref().unwrap()[body.decoded()]);
+        let decoded = body.decoded().len();
+        body.consume(decoded);
     }
-    let trailers = String::from_utf8(body.trailers).unwrap();
+    let trailers = String::from_utf8(body.trailers().to_vec()).unwrap();
     let leftover = [read_buf.bytes(), &pieces.flatten().copied().collect::<Vec<u8>>()].concat();
     Ok((out, trailers, leftover))
 }

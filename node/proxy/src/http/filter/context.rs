@@ -7,17 +7,12 @@ use std::{
 };
 
 use flotilla_filter::{Change, Direction, HttpContext, Map, Pairs};
+use flotilla_http::head::{Head, HeaderField, KnownHeader, escape_target, header_kind};
 use http::{HeaderName, HeaderValue};
 use tokio::time::Instant;
 
 use super::properties;
-use crate::{
-    accept::info::ConnectionInfo,
-    http::{
-        head::{Head, HeaderField, KnownHeader, escape_target, header_kind},
-        headers,
-    },
-};
+use crate::{http::headers, port::info::ConnectionInfo};
 
 /// Longest `:path` that a filter may set, in bytes.
 const PATH_BYTES_MAX: usize = 64 * 1024;
@@ -175,7 +170,7 @@ fn set_pseudo_header(head: &mut Head, name: &[u8], value: &[u8]) -> bool {
             Some(path) => head.set_path(&path),
             None => return false,
         },
-        b":authority" if is_request && headers::is_host(value) => {
+        b":authority" if is_request && flotilla_http::head::is_host(value) => {
             head.retain(|field| field.kind != KnownHeader::Host);
             head.add("Host", &[value]);
         }
@@ -257,7 +252,7 @@ fn change_trailers(trailers: &mut Pairs, change: Change<'_>) -> Option<Vec<u8>> 
         if HeaderName::from_bytes(name).is_err() || HeaderValue::from_bytes(value).is_err() {
             return Some(name.to_vec());
         }
-        if headers::is_allowed_in_trailers(header_kind(name)) {
+        if header_kind(name).is_allowed_in_trailers() {
             trailers.push((name.to_ascii_lowercase(), value.trim_ascii().to_vec()));
         }
         None

@@ -3,6 +3,10 @@
 use std::rc::Rc;
 
 use flotilla_filter::{Call, CallResponse, Pairs};
+use flotilla_http::head::{
+    Head,
+    header_lines::{parse_lines, write_line},
+};
 use http::{HeaderName, HeaderValue, header::TE};
 
 use crate::{
@@ -10,10 +14,6 @@ use crate::{
     http::{
         body::{BodyEncoding, MessageWriter},
         error::ProxyError,
-        head::{
-            Head,
-            header_lines::{parse_lines, write_line},
-        },
         rewrite::is_editable,
         subrequest::Subrequest,
     },

@@ -4,15 +4,15 @@
 
 use std::{future::poll_fn, task::Poll};
 
+use flotilla_http::{
+    h1::Framing,
+    head::{Head, KnownHeader, header_lines::write_line},
+};
+
 use super::{Direction, FilterChain};
 use crate::{
     http::{
-        body::Framing,
-        deadline::Deadline,
-        direct_response::LocalResponse,
-        error::ProxyError,
-        head::{Head, KnownHeader, header_lines::write_line},
-        subrequest::SubrequestBody,
+        deadline::Deadline, direct_response::LocalResponse, error::ProxyError, subrequest::SubrequestBody,
     },
     runtime::clock::Expiry,
 };

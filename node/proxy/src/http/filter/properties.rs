@@ -6,11 +6,12 @@
 use std::time::Duration;
 
 use flotilla_filter::{Direction, write_pairs};
+use flotilla_http::head::Head;
 use sha2::{Digest as _, Sha256};
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate, X509Name};
 
 use super::context::{self, ContextState, RequestInfo};
-use crate::{accept::info::ConnectionInfo, config::TlsVersion, http::head::Head};
+use crate::{config::TlsVersion, port::info::ConnectionInfo};
 
 type Value = Option<Vec<u8>>;
 

@@ -2,6 +2,10 @@
 
 use std::{rc::Rc, sync::Arc};
 
+use flotilla_http::{
+    h1::Framing,
+    head::{Head, KnownHeader},
+};
 use http::Method;
 
 use super::{Exchange, RequestBuffers};
@@ -10,21 +14,19 @@ use crate::{
     config::{HashOn, RateKey},
     generation::state::WorkerConfig,
     http::{
-        body::Framing,
         compress,
         connection::{Connection, Downstream},
         deadline::TimeoutKind,
         direct_response::LocalResponse,
         error::ProxyError,
         filter::{FilterChain, RequestInfo},
-        head::{Head, KnownHeader},
         headers::{self, BadRequest, ClientInfo, RequestOptions},
         path::{self, OriginalPath},
         route::{PathConsumers, RouteDestination, RouteRequest, SafePath, Split},
         upstream::ConnectionOwner,
     },
     limit::rate_limit,
-    tls::client::Identity,
+    port::tls_client::Identity,
     upstream::hash_key,
 };
 
@@ -74,9 +76,8 @@ pub(super) fn parse<C: Downstream>(
     let Connection { worker, client_info, listener, .. } = connection;
     // First, so that nothing relies on a header that the target will not receive.
     request.remove_connection_options();
-    exchange.log_record = RecordBuilder::for_request(
+    exchange.log_record = exchange.worker_config.log_request(
         worker,
-        &exchange.worker_config,
         client_info,
         listener.port.listener.port,
         request,

@@ -2,12 +2,13 @@
 
 use std::task::Poll;
 
+use flotilla_http::{h1::BodyError, head::Head};
+
 use crate::{
     http::{
-        body::{BodyEncoding, BodyError, BodyReader, BodySource, MessageWriter},
+        body::{BodyEncoding, BodyReader, BodySource, MessageWriter},
         connection::Downstream,
         filter::{Direction, FilterChain},
-        head::Head,
         headers::{self, ResponseOptions},
         mirror::MirrorRequest,
         splice::RemainingBody,

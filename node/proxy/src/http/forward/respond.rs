@@ -2,13 +2,18 @@
 
 use std::{future::poll_fn, rc::Rc, task::Poll};
 
+use flotilla_http::{
+    h1::Framing,
+    head::{Head, KnownHeader},
+};
+
 use super::{Exchange, KeepAlive, RequestBuffers};
 use crate::{
     access_log::Reason,
     config::ContentCoding,
-    generation::{session::CloseReason, state::WorkerConfig},
+    generation::state::WorkerConfig,
     http::{
-        body::{BodyEncoding, BodyIo as _, Framing, MessageWriter},
+        body::{BodyEncoding, MessageWriter},
         body_copy::{self, BodyCopy},
         compress::{self, CodingChoice, Compressor},
         connection::{CloseAction, Connection, Downstream, Tunnel},
@@ -17,11 +22,11 @@ use crate::{
         error::ProxyError,
         error_page,
         filter::Direction,
-        head::{Head, KnownHeader},
         headers::{self, ResponseOptions},
         middleware::MiddlewareCall,
         upstream::{UploadState, UpstreamResponse},
     },
+    net::{body_io::BodyIo as _, close::CloseReason},
 };
 
 /// What follows the head of an upstream response: a body, or a tunnel.

@@ -3,12 +3,10 @@
 use std::{cell::Cell, rc::Rc};
 
 use bytes::Bytes;
+use flotilla_http::h3::frames::{self, FrameReader, read_varint};
 use quinn::{Connection, RecvStream, VarInt};
 
-use super::{
-    error_code,
-    frames::{self, FrameReader, read_varint},
-};
+use super::error_code;
 
 const CONTROL: u64 = 0;
 const PUSH: u64 = 1;

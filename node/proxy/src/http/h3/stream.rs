@@ -11,7 +11,13 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::{HeaderMap, Method, request};
+use flotilla_http::{
+    h3::{
+        frames::{self, FrameReader},
+        qpack::{self, QpackError},
+    },
+    head::{Head, MalformedHead},
+};
 use quinn::{Connection, RecvStream, SendStream, VarInt, WriteError};
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
@@ -19,19 +25,12 @@ use tokio::{
 };
 
 use super::{
-    super::{
-        body::BodyIo,
-        connection::Downstream,
-        head::{Head, header_list},
-        linger::SEND_TIME_MAX,
-    },
+    super::{connection::Downstream, linger::SEND_TIME_MAX},
     error_code,
-    frames::{self, FrameReader},
-    qpack::{self, QpackError},
     windows::WindowShare,
 };
 use crate::{
-    net::stream::Stream,
+    net::{body_io::BodyIo, stream::Stream},
     runtime::clock::{Expiry, Timer},
     tcp::linger::STALL_TIMEOUT,
     worker::Worker,
@@ -42,7 +41,7 @@ const CHUNK_BYTES: usize = 64 * 1024;
 /// Maximum size of a body chunk that is copied after its frame header, so that both are written together.
 const COPY_MAX: usize = 4 * 1024;
 /// Maximum size of a trailer section, in bytes.
-const TRAILER_BYTES_MAX: usize = 8 * 1024;
+pub(crate) const TRAILER_BYTES_MAX: usize = 8 * 1024;
 /// Maximum size of the head of a response that the proxy generates itself, in bytes of HTTP/1.1 text.
 const LOCAL_HEAD_BYTES_MAX: usize = 64 * 1024;
 /// How long a client may pause in a request body that is being discarded, before STOP_SENDING is sent.
@@ -69,18 +68,15 @@ pub(super) enum RequestError {
     Aborted,
     /// A connection error occurred, and the connection was closed.
     Connection,
-    /// The request is malformed (RFC 9114 §4.1.2).
-    Malformed,
-    /// The head or the trailers exceed the size limit.
-    TooLarge,
+    /// The request is malformed (RFC 9114 §4.1.2), or exceeds a limit.
+    Malformed(MalformedHead),
 }
 
 impl From<QpackError> for RequestError {
     fn from(error: QpackError) -> RequestError {
         match error {
             QpackError::Compression => RequestError::Connection,
-            QpackError::Malformed => RequestError::Malformed,
-            QpackError::TooLarge => RequestError::TooLarge,
+            QpackError::Head(error) => RequestError::Malformed(error),
         }
     }
 }
@@ -89,7 +85,7 @@ impl From<RequestError> for io::Error {
     fn from(error: RequestError) -> io::Error {
         match error {
             RequestError::Aborted | RequestError::Connection => io::ErrorKind::ConnectionReset.into(),
-            RequestError::Malformed | RequestError::TooLarge => io::ErrorKind::InvalidData.into(),
+            RequestError::Malformed(_) => io::ErrorKind::InvalidData.into(),
         }
     }
 }
@@ -125,7 +121,8 @@ struct RecvHalf {
     header_block: Vec<u8>,
     /// Maximum size of a header block, in bytes.
     header_list_max: usize,
-    trailers: Option<HeaderMap>,
+    /// The trailers, as header lines.
+    trailers: Vec<u8>,
     /// Bytes of the `content-length` that no DATA frame has covered yet; `None` if the client sent no length.
     content_length_left: Option<u64>,
 }
@@ -170,7 +167,7 @@ impl StreamIo {
             state: RecvState::Head,
             header_block: Vec::new(),
             header_list_max,
-            trailers: None,
+            trailers: Vec::new(),
             content_length_left: None,
         };
         let output = SendHalf {
@@ -195,24 +192,22 @@ impl StreamIo {
     pub(super) fn poll_head(
         &mut self,
         cx: &mut Context<'_>,
-        head: &mut Option<request::Parts>,
+        head: &mut Head,
     ) -> Poll<Result<bool, RequestError>> {
         let input = &mut self.input;
-        if head.is_none() {
+        if input.state == RecvState::Head {
             let RecvEvent::Headers(block) = ready!(input.poll_next(cx))? else {
-                return Poll::Ready(Err(RequestError::Malformed));
+                return Poll::Ready(Err(RequestError::Malformed(MalformedHead::Syntax)));
             };
-            let parts = qpack::decode_request(&block, input.header_list_max)
+            qpack::decode_request(&block, input.header_list_max, head)
                 .map_err(|error| input.handle_qpack_error(error))?;
             input.header_list_max = input.header_list_max.min(TRAILER_BYTES_MAX);
-            input.content_length_left = qpack::content_length(&parts.headers);
-            self.is_head = parts.method == Method::HEAD;
-            *head = Some(parts);
+            input.content_length_left = head.framing().content_length;
+            self.is_head = head.method() == b"HEAD";
         }
         // The FIN nearly always arrives with the head. If not, a method that rarely has a body waits for it, because an
         // endpoint might reject such a request with a body of unknown length.
-        let wait_for_fin =
-            head.as_ref().is_some_and(|head| matches!(head.method, Method::GET | Method::HEAD));
+        let wait_for_fin = matches!(head.method(), b"GET" | b"HEAD");
         let has_body = match input.poll_next(cx)? {
             Poll::Pending if wait_for_fin => return Poll::Pending,
             Poll::Pending | Poll::Ready(RecvEvent::Data) => true,
@@ -339,7 +334,7 @@ impl RecvHalf {
                     if previous == RecvState::Head
                         || self.content_length_left.is_some_and(|remaining| remaining > 0)
                     {
-                        return Poll::Ready(Err(RequestError::Malformed));
+                        return Poll::Ready(Err(RequestError::Malformed(MalformedHead::Syntax)));
                     }
                     return Poll::Ready(Ok(RecvEvent::End));
                 }
@@ -385,14 +380,14 @@ impl RecvHalf {
         }
         match self.frames.kind {
             frames::HEADERS if self.frames.payload_left > self.header_list_max as u64 => {
-                Err(RequestError::TooLarge)
+                Err(RequestError::Malformed(MalformedHead::HeadTooLarge))
             }
             frames::DATA => match self
                 .content_length_left
                 .map(|remaining| remaining.checked_sub(self.frames.payload_left))
             {
                 // The body is longer than its `content-length`.
-                Some(None) => Err(RequestError::Malformed),
+                Some(None) => Err(RequestError::Malformed(MalformedHead::Syntax)),
                 remaining => {
                     self.content_length_left = remaining.flatten();
                     Ok(())
@@ -408,9 +403,8 @@ impl RecvHalf {
     }
 
     fn recv_trailers(&mut self, block: &[u8]) -> Result<(), RequestError> {
-        let trailers = qpack::decode_trailers(block, TRAILER_BYTES_MAX)
+        self.trailers = qpack::decode_trailers(block, TRAILER_BYTES_MAX)
             .map_err(|error| self.handle_qpack_error(error))?;
-        self.trailers = Some(trailers);
         Ok(())
     }
 
@@ -629,9 +623,7 @@ impl BodyIo for StreamIo {
     }
 
     fn take_trailers(&mut self, out: &mut Vec<u8>) {
-        if let Some(trailers) = self.input.trailers.take() {
-            header_list::write_trailers(&trailers, out);
-        }
+        out.append(&mut self.input.trailers);
     }
 
     fn poll_peer_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {

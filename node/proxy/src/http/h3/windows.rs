@@ -11,12 +11,10 @@ use std::{
     sync::Arc,
 };
 
+use flotilla_http::window_budget::{Reservation, WindowBudget};
 use quinn::{Connection, VarInt};
 
-use crate::{
-    config::Http2Limits,
-    runtime::window_budget::{Reservation, WindowBudget},
-};
+use crate::config::Http2Limits;
 
 /// The receive window of a stream while the budget has headroom, in bytes: 150 Mbit/s at a round-trip time of 100 ms.
 const MEDIUM_BYTES: u32 = 2 << 20;

@@ -5,7 +5,9 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use super::{super::head::Head, forwarded};
+use flotilla_http::head::Head;
+
+use super::forwarded;
 use crate::{
     config::TlsVersion,
     generation::split::{AddressKind, SplitKey},

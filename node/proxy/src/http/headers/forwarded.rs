@@ -6,11 +6,9 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::{
-    super::head::{Head, HeaderField, KnownHeader},
-    client_info::ClientInfo,
-    is_host,
-};
+use flotilla_http::head::{Head, HeaderField, KnownHeader, is_host};
+
+use super::client_info::ClientInfo;
 use crate::net::ip_rules::Networks;
 
 /// The client of a request, according to the forwarding headers from a trusted proxy.

@@ -6,11 +6,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use flotilla_http::head::{Head, HeaderField, KnownHeader, tokens};
 
-use super::super::{
-    direct_response::LocalResponse,
-    head::{Head, HeaderField, KnownHeader, tokens},
-};
+use super::super::direct_response::LocalResponse;
 
 const MAX_FORWARDS: &str = "Max-Forwards";
 

@@ -1,5 +1,6 @@
+use flotilla_http::head::Head;
+
 use super::*;
-use crate::http::head::Head;
 
 #[test]
 fn paths_are_normalized() {

@@ -17,11 +17,11 @@ use cel::{
     },
     context::VariableResolver,
 };
-
+use flotilla_http::head::Head;
 use http::Method;
 
 use super::{CompileError, PathForm, RouteRequest, Spellings, matcher::query_parameters};
-use crate::{config::RouteConfig, http::head::Head};
+use crate::config::RouteConfig;
 
 /// Maximum length of an expression, in bytes. Together with the limit on headers, this bounds the cost of one evaluation.
 const EXPRESSION_BYTES_MAX: usize = 1024;

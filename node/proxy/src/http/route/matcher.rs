@@ -1,6 +1,7 @@
 //! The header, query and CEL matchers of a route.
 
 use cel::ExecutionError;
+use flotilla_http::head::Head;
 use http::Method;
 use regex::bytes::{Regex, RegexBuilder};
 
@@ -9,7 +10,6 @@ use crate::{
     config::{RouteConfig, StringMatch, ValueMatch},
     files::SecretValue,
     http::{
-        head::Head,
         headers::{self, ClientInfo},
         path,
         rewrite::EditError,

@@ -4,7 +4,9 @@
 //! Whenever a response sets the session cookie, the proxy therefore adds a second cookie that identifies the pool. It
 //! has the same attributes, so both are sent and expire together, and every node can read it without shared state.
 
-use crate::{http::head::Head, upstream::hash_key};
+use flotilla_http::head::Head;
+
+use crate::upstream::hash_key;
 
 /// Appended to the name of the session cookie. Using a suffix keeps a prefix such as `__Host-` in effect.
 const SUFFIX: &str = "-flotilla-pool";

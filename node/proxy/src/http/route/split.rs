@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use flotilla_http::head::Head;
+
 use super::{CompileError, PoolCookie};
 use crate::{
     config::{HashOn, RouteConfig, SplitConfig},
-    http::head::Head,
     upstream::{self, hash_key::mix},
 };
 

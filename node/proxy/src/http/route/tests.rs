@@ -1,7 +1,9 @@
+use flotilla_http::head::Head;
+
 use super::*;
 use crate::{
     config::{RespondConfig, SplitConfig, StringMatch, ValueMatch},
-    http::{head::Head, headers::ClientInfo},
+    http::headers::ClientInfo,
     metrics::LocalCounter,
 };
 

@@ -6,19 +6,21 @@ use std::{
     time::Duration,
 };
 
+use flotilla_http::{h2::client::HeadError, head::Head};
+
 use super::{AttemptError, RequestSource, UploadState, UpstreamRequest};
 use crate::{
     config::UpstreamProtocol,
     generation::state::WorkerConfig,
     http::{
-        body::{BodyIo as _, MessageWriter, TransferError},
+        body::{MessageWriter, TransferError},
         deadline::{Deadline, TimeoutKind},
-        head::Head,
         splice,
-        upstream_conn::{HeadError, UpstreamConn},
     },
     metrics::AppMetrics,
+    net::body_io::BodyIo as _,
     runtime::clock::Expiry,
+    upstream::conn::UpstreamConn,
     worker::Worker,
 };
 

@@ -1,6 +1,8 @@
 //! Why an upstream attempt produced no response, and whether the request may be retried. Pure.
 
-use super::super::{body::BodyError, error::ProxyError, head::MalformedHead, upstream_conn::HeadError};
+use flotilla_http::{h1::BodyError, h2::client::HeadError, head::MalformedHead};
+
+use super::super::error::ProxyError;
 use crate::upstream::retry::RetryReason;
 
 /// Maximum number of transparent retries of a request whose connection closed, or was at capacity, before the endpoint

@@ -14,6 +14,7 @@ use std::{
     time::Duration,
 };
 
+use flotilla_http::head::Head;
 use tokio::{sync::Notify, time::timeout};
 
 use super::{UpstreamRequest, version};
@@ -24,12 +25,9 @@ use crate::{
         connection_auth::{self, Credentials},
         deadline::{Deadline, TimeoutKind},
         error::ProxyError,
-        h2::client::ClientConn,
-        head::Head,
-        upstream_conn::UpstreamConn,
     },
     runtime::clock::{Expiry, millis},
-    upstream::conn_pool::LocalEndpoint,
+    upstream::{conn::UpstreamConn, conn_pool::LocalEndpoint, h2::ClientConn},
     worker::Worker,
 };
 

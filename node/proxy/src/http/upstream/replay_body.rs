@@ -5,12 +5,10 @@
 
 use std::task::{Context, Poll};
 
+use flotilla_http::{h1::BodyError, head::Head};
+
 use super::RequestSource;
-use crate::http::{
-    body::{BodyError, BodySource},
-    head::Head,
-    splice::RemainingBody,
-};
+use crate::http::{body::BodySource, splice::RemainingBody};
 
 /// Largest body that is buffered for replay, in bytes. A larger one can be sent only once.
 const REPLAY_BYTES_MAX: usize = 64 * 1024;

@@ -1,6 +1,7 @@
 //! Determines which HTTP version a request requires upstream. Pure.
 
-use super::super::head::{Head, KnownHeader};
+use flotilla_http::head::{Head, KnownHeader};
+
 use crate::config::UpstreamProtocol;
 
 const CONTENT_TYPE: &[u8] = b"content-type";

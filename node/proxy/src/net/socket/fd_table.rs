@@ -26,7 +26,7 @@ fn target_size() -> i32 {
 
 #[cfg(test)]
 mod tests {
-    use crate::{Proxy, ProxyConfig};
+    use crate::{ProxyConfig, proxy::Proxy};
 
     #[test]
     fn starting_a_proxy_grows_the_fd_table() {

@@ -12,7 +12,7 @@ use std::{
 use tokio::time::timeout;
 
 use super::LocalEndpoint;
-use crate::http::h2::client::{ClientConn, ClientStreamIo};
+use crate::upstream::h2::{ClientConn, ClientStreamIo};
 
 /// How long to wait for a connect that another request started. After that, the waiting request connects itself.
 const PENDING_CONNECT_TIMEOUT: Duration = Duration::from_millis(250);

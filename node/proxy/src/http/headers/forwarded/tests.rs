@@ -1,12 +1,11 @@
 use std::net::SocketAddr;
 
+use flotilla_http::h1::Framing;
+
 use super::*;
 use crate::{
     generation::split::AddressKind,
-    http::{
-        body::Framing,
-        headers::{RequestOptions, sanitize_request},
-    },
+    http::headers::{RequestOptions, sanitize_request},
 };
 
 fn request(headers: &str) -> Head {

@@ -1,0 +1,67 @@
+//! Sets of bytes that are built at compile time, for checking the syntax of text with one table lookup per byte. Pure.
+
+use std::ops::RangeInclusive;
+
+pub struct ByteSet([bool; 256]);
+
+impl ByteSet {
+    /// ASCII letters and digits.
+    pub(crate) const ALPHANUMERIC: ByteSet =
+        ByteSet::range(b'0'..=b'9').with_range(b'a'..=b'z').with_range(b'A'..=b'Z');
+
+    pub const fn range(range: RangeInclusive<u8>) -> ByteSet {
+        ByteSet([false; 256]).with_range(range)
+    }
+
+    pub(crate) const fn with_range(mut self, range: RangeInclusive<u8>) -> ByteSet {
+        let mut byte = *range.start() as usize;
+        while byte <= *range.end() as usize {
+            self.0[byte] = true;
+            byte += 1;
+        }
+        self
+    }
+
+    pub const fn with(mut self, mut bytes: &[u8]) -> ByteSet {
+        while let [byte, rest @ ..] = bytes {
+            self.0[*byte as usize] = true;
+            bytes = rest;
+        }
+        self
+    }
+
+    pub const fn without(mut self, mut bytes: &[u8]) -> ByteSet {
+        while let [byte, rest @ ..] = bytes {
+            self.0[*byte as usize] = false;
+            bytes = rest;
+        }
+        self
+    }
+
+    #[inline]
+    pub fn contains(&self, byte: u8) -> bool {
+        self.0[usize::from(byte)]
+    }
+
+    /// Whether all of `text` is in the set. Nearly all text is, so the loop has no early exit and can be unrolled.
+    #[inline]
+    pub fn contains_all(&self, text: &[u8]) -> bool {
+        text.iter().fold(true, |all, byte| all & self.contains(*byte))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_set_has_exactly_the_bytes_it_was_built_from() {
+        let set = ByteSet::ALPHANUMERIC.with_range(0xfe..=0xff).with(b"\0-").without(b"az");
+        for byte in 0..=u8::MAX {
+            let is_added = byte.is_ascii_alphanumeric() || matches!(byte, 0 | b'-' | 0xfe..);
+            assert_eq!(set.contains(byte), is_added && !matches!(byte, b'a' | b'z'), "{byte}");
+        }
+        assert!(set.contains_all(b"") && set.contains_all(b"b-0"));
+        assert!(!set.contains_all(b"ab") && !set.contains_all(b"bbbbbbbba"));
+    }
+}

@@ -1,0 +1,333 @@
+//! Decodes the framing of HTTP/1 bodies (RFC 9112 §6 and §7).
+//!
+//! Request chunks are parsed strictly; response chunks may end their lines with a bare LF.
+
+use std::ops::Range;
+
+use memchr::{memchr, memchr_iter};
+
+use crate::{
+    head::{self, protected::ProtectedNames},
+    pool::{Recycle, take_cleared},
+};
+
+/// Longest chunk-size line, including extensions, in bytes. Known extensions take about a hundred.
+pub const CHUNK_LINE_MAX: usize = 1024;
+/// Largest trailer section of a body, in bytes.
+pub const TRAILER_BYTES_MAX: usize = 16 * 1024;
+/// Maximum number of trailers per body.
+const TRAILERS_MAX: usize = 100;
+
+/// How the end of a body is determined.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Framing {
+    Length(u64),
+    Chunked,
+    /// The body ends with the connection, or with the last of its frames.
+    UntilClose,
+}
+
+/// Why reading a body failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BodyError {
+    /// The sender closed or reset the connection in the middle of the body.
+    Incomplete,
+    /// The framing of the body is malformed.
+    Framing,
+    /// The body is larger than the app allows.
+    TooLarge,
+    /// A filter has aborted the request.
+    Filter,
+}
+
+/// The decoding state of an incoming body.
+#[derive(Default)]
+pub struct Decoder {
+    state: DecodeState,
+    line_ends: LineEnds,
+    /// The range of decoded bytes in the read buffer. Bytes that are not yet decoded follow it.
+    decoded: Range<usize>,
+    trailers: Vec<u8>,
+    /// Names that are removed from the trailers; `None` for a response.
+    protected: Option<ProtectedNames>,
+    /// Bytes of the body read so far.
+    bytes: u64,
+    /// Largest body, in bytes.
+    bytes_max: u64,
+}
+
+/// The line endings that chunked framing may use.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum LineEnds {
+    #[default]
+    Crlf,
+    /// Also accepts a bare LF. nginx and HAProxy accept that from upstreams, so some upstreams send it.
+    CrlfOrLf,
+}
+
+/// The part of a body that the decoder expects next.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum DecodeState {
+    #[default]
+    Done,
+    /// This many bytes remain of a body of known length.
+    Length(u64),
+    ChunkSize,
+    /// This many bytes remain of the current chunk.
+    Chunk(u64),
+    /// The line ending after a chunk.
+    ChunkEnd,
+    Trailers,
+    UntilClose,
+}
+
+impl Recycle for Decoder {
+    fn recycle(&mut self) {
+        *self = Decoder { trailers: take_cleared(&mut self.trailers), ..Decoder::default() };
+    }
+}
+
+impl Decoder {
+    /// Starts decoding a new body. `bytes_max`: the size limit, in bytes; 0 = no limit.
+    pub fn begin(&mut self, framing: Framing, bytes_max: u64) {
+        let state = match framing {
+            Framing::Length(0) => DecodeState::Done,
+            Framing::Length(bytes) => DecodeState::Length(bytes),
+            Framing::Chunked => DecodeState::ChunkSize,
+            Framing::UntilClose => DecodeState::UntilClose,
+        };
+        let bytes_max = if bytes_max == 0 { u64::MAX } else { bytes_max };
+        *self =
+            Decoder { state, bytes_max, trailers: take_cleared(&mut self.trailers), ..Decoder::default() };
+    }
+
+    /// Like [`Decoder::begin`], but for a response body, whose chunk lines may end with a bare LF.
+    #[inline]
+    pub fn begin_response(&mut self, framing: Framing, bytes_max: u64) {
+        self.begin(framing, bytes_max);
+        self.line_ends = LineEnds::CrlfOrLf;
+    }
+
+    /// Removes these names from the trailers of a request, whether those have arrived yet or not.
+    #[inline]
+    pub fn protect_trailers(&mut self, names: ProtectedNames) {
+        self.protected = Some(names);
+        self.filter_trailers();
+    }
+
+    fn filter_trailers(&mut self) {
+        if let Some(protected) = self.protected.as_ref().filter(|_| !self.trailers.is_empty()) {
+            protected.remove_from(&mut self.trailers);
+        }
+    }
+
+    /// Reads a body of known length up to the end of its stream, since trailers may follow. The HTTP/2 or HTTP/3 layer
+    /// checks the length.
+    #[inline]
+    pub fn read_until_end_stream(&mut self) {
+        if let DecodeState::Length(_) = self.state {
+            self.state = DecodeState::UntilClose;
+        }
+    }
+
+    /// Whether the whole body has been read, though not necessarily consumed.
+    #[inline]
+    pub fn is_done(&self) -> bool {
+        self.state == DecodeState::Done
+    }
+
+    /// Bytes of the body read so far.
+    #[inline]
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// How many bytes remain of a body of known length; 0 for other bodies.
+    pub fn remaining(&self) -> u64 {
+        match self.state {
+            DecodeState::Length(remaining) => remaining,
+            DecodeState::Done
+            | DecodeState::ChunkSize
+            | DecodeState::Chunk(_)
+            | DecodeState::ChunkEnd
+            | DecodeState::Trailers
+            | DecodeState::UntilClose => 0,
+        }
+    }
+
+    /// Accounts for `n` body bytes that were spliced, bypassing the decoder.
+    #[inline]
+    pub fn record_spliced(&mut self, n: u64) {
+        if let DecodeState::Length(remaining) = self.state {
+            self.state = if remaining == n { DecodeState::Done } else { DecodeState::Length(remaining - n) };
+            self.bytes += n;
+        }
+    }
+
+    /// The range of the buffer that holds decoded bytes which have not been consumed.
+    #[inline]
+    pub fn decoded(&self) -> Range<usize> {
+        self.decoded.clone()
+    }
+
+    #[inline]
+    pub fn consume(&mut self, n: usize) {
+        self.decoded.start += n;
+    }
+
+    /// Whether the body ends with its connection or stream.
+    #[inline]
+    pub fn is_close_delimited(&self) -> bool {
+        self.state == DecodeState::UntilClose
+    }
+
+    /// Ends a close-delimited body. `read_trailers` appends its trailers as header lines.
+    pub fn finish(&mut self, read_trailers: impl FnOnce(&mut Vec<u8>)) {
+        self.state = DecodeState::Done;
+        read_trailers(&mut self.trailers);
+        self.filter_trailers();
+    }
+
+    /// The trailers as header lines. Complete once the body has ended.
+    #[inline]
+    pub fn trailers(&self) -> &[u8] {
+        &self.trailers
+    }
+
+    /// Decodes `buffer[*start..]` in place, so that the body data is contiguous afterwards, and advances `start`.
+    pub fn decode(&mut self, buffer: &mut [u8], start: &mut usize) -> Result<(), BodyError> {
+        debug_assert!(self.decoded.is_empty(), "previously decoded bytes have not been consumed");
+        let end = buffer.len();
+        self.decoded = *start..*start;
+        while *start < end {
+            match self.state {
+                DecodeState::Done => break,
+                DecodeState::UntilClose => self.take_data(buffer, start, end, u64::MAX),
+                DecodeState::Length(remaining) => {
+                    let remaining = remaining - self.take_data(buffer, start, end, remaining);
+                    self.state =
+                        if remaining == 0 { DecodeState::Done } else { DecodeState::Length(remaining) };
+                    0
+                }
+                DecodeState::Chunk(remaining) => {
+                    let remaining = remaining - self.take_data(buffer, start, end, remaining);
+                    self.state =
+                        if remaining == 0 { DecodeState::ChunkEnd } else { DecodeState::Chunk(remaining) };
+                    0
+                }
+                DecodeState::ChunkEnd => {
+                    *start += match buffer[*start..end] {
+                        [b'\r', b'\n', ..] => 2,
+                        [b'\r'] => break,
+                        [b'\n', ..] if self.line_ends == LineEnds::CrlfOrLf => 1,
+                        _ => return Err(BodyError::Framing),
+                    };
+                    self.state = DecodeState::ChunkSize;
+                    0
+                }
+                DecodeState::ChunkSize => {
+                    let Some((size, used)) = parse_chunk_size(&buffer[*start..end], self.line_ends)? else {
+                        break;
+                    };
+                    *start += used;
+                    self.state = if size == 0 { DecodeState::Trailers } else { DecodeState::Chunk(size) };
+                    0
+                }
+                DecodeState::Trailers => {
+                    let Some(used) =
+                        parse_trailers(&buffer[*start..end], self.line_ends, &mut self.trailers)?
+                    else {
+                        break;
+                    };
+                    self.filter_trailers();
+                    *start += used;
+                    self.state = DecodeState::Done;
+                    0
+                }
+            };
+        }
+        if self.bytes > self.bytes_max { Err(BodyError::TooLarge) } else { Ok(()) }
+    }
+
+    /// Appends up to `max` bytes of body data to the decoded range, moving them if needed. Returns how many.
+    fn take_data(&mut self, buffer: &mut [u8], start: &mut usize, end: usize, max: u64) -> u64 {
+        let n = usize::try_from(max).map_or(end - *start, |max| max.min(end - *start));
+        if self.decoded.is_empty() {
+            self.decoded = *start..*start + n;
+        } else {
+            buffer.copy_within(*start..*start + n, self.decoded.end);
+            self.decoded.end += n;
+        }
+        *start += n;
+        self.bytes += n as u64;
+        n as u64
+    }
+}
+
+/// Parses a chunk-size line (RFC 9112 §7.1). Returns the chunk size and the length of the line. Chunk extensions are
+/// hop-by-hop and are dropped.
+fn parse_chunk_size(bytes: &[u8], line_ends: LineEnds) -> Result<Option<(u64, usize)>, BodyError> {
+    let Some(end) = memchr(b'\n', &bytes[..bytes.len().min(CHUNK_LINE_MAX)]) else {
+        return if bytes.len() < CHUNK_LINE_MAX { Ok(None) } else { Err(BodyError::Framing) };
+    };
+    let line = match &bytes[..end] {
+        [line @ .., b'\r'] => line,
+        // After an extension, the sender may have meant the LF as part of the extension.
+        line if line_ends == LineEnds::CrlfOrLf && !line.contains(&b';') => line,
+        _ => return Err(BodyError::Framing),
+    };
+    let digits = line.iter().position(|byte| !byte.is_ascii_hexdigit()).unwrap_or(line.len());
+    let (size, extensions) = line.split_at(digits);
+    let is_extension = |rest: &[u8]| rest.is_empty() || rest[0] == b';';
+    let is_text = |byte: &u8| *byte >= b' ' && *byte != 0x7f || *byte == b'\t';
+    // At most sixteen digits fit into 64 bits, and a parser that uses a signed integer has one bit less.
+    if size.is_empty()
+        || size.len() > 16
+        || size.len() == 16 && size[0] > b'7'
+        || !is_extension(extensions.trim_ascii_start())
+        || !extensions.iter().all(is_text)
+    {
+        return Err(BodyError::Framing);
+    }
+    let digit = |byte: &u8| char::from(*byte).to_digit(16).map_or(0, u64::from);
+    Ok(Some((size.iter().fold(0, |size, byte| size << 4 | digit(byte)), end + 1)))
+}
+
+/// Parses the trailer section, and writes the trailers that may be forwarded to `out`. Returns the length of the
+/// section once it is complete.
+fn parse_trailers(bytes: &[u8], line_ends: LineEnds, out: &mut Vec<u8>) -> Result<Option<usize>, BodyError> {
+    if bytes.starts_with(b"\r\n") {
+        return Ok(Some(2));
+    }
+    let Some(length) = trailers_length(bytes, line_ends)? else { return Ok(None) };
+    let section = &bytes[..length];
+    let mut fields = [httparse::EMPTY_HEADER; TRAILERS_MAX];
+    match httparse::parse_headers(section, &mut fields) {
+        Ok(httparse::Status::Complete((used, fields))) if used == section.len() => {
+            for field in fields
+                .iter()
+                .filter(|field| head::header_kind(field.name.as_bytes()).is_allowed_in_trailers())
+            {
+                head::header_lines::write_line(field.name.as_bytes(), field.value, out);
+            }
+            Ok(Some(section.len()))
+        }
+        Ok(_) | Err(_) => Err(BodyError::Framing),
+    }
+}
+
+/// Returns the length of a trailer section, once its terminating empty line has arrived.
+fn trailers_length(bytes: &[u8], line_ends: LineEnds) -> Result<Option<usize>, BodyError> {
+    let mut start = 0;
+    for end in memchr_iter(b'\n', &bytes[..bytes.len().min(TRAILER_BYTES_MAX)]) {
+        let line = &bytes[start..end];
+        if line_ends == LineEnds::Crlf && !line.ends_with(b"\r") {
+            return Err(BodyError::Framing);
+        }
+        if matches!(line, b"" | b"\r") {
+            return Ok(Some(end + 1));
+        }
+        start = end + 1;
+    }
+    if bytes.len() < TRAILER_BYTES_MAX { Ok(None) } else { Err(BodyError::Framing) }
+}

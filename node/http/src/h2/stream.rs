@@ -1,0 +1,190 @@
+//! The server side of one stream, with the interface of a connection.
+//!
+//! An HTTP/2 request therefore goes through the same checks, limits, deadlines, routes and metrics as an HTTP/1.1
+//! request. Heads are passed as header lists and bodies as plain bytes; nothing is serialized as HTTP/1.1.
+
+use std::{
+    cell::RefCell,
+    future::poll_fn,
+    io,
+    pin::Pin,
+    rc::Rc,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use h2::Reason;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use super::{super::head::Head, mux::Mux, server::NewStream};
+
+/// Maximum size of the head of a response that the proxy generates itself, in bytes of HTTP/1.1 text.
+const LOCAL_HEAD_BYTES_MAX: usize = 64 * 1024;
+
+/// One stream of a downstream HTTP/2 connection.
+pub struct ServerStream {
+    mux: Rc<RefCell<Mux>>,
+    /// The slot of the stream in `mux`.
+    slot: usize,
+    stream_id: u32,
+    send_state: SendState,
+    /// Whether the method is HEAD, so that the response has no body.
+    is_head: bool,
+    has_responded: bool,
+}
+
+/// The part of the response that is sent next.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SendState {
+    Head,
+    Body,
+    Done,
+}
+
+impl ServerStream {
+    pub fn new<B>(mux: &Rc<RefCell<Mux>>, new_stream: &NewStream<B>) -> ServerStream {
+        let NewStream { stream_id, slot, is_head, .. } = *new_stream;
+        ServerStream {
+            mux: Rc::clone(mux),
+            slot,
+            stream_id,
+            send_state: SendState::Head,
+            is_head,
+            has_responded: false,
+        }
+    }
+
+    #[inline]
+    pub fn stream_id(&self) -> u32 {
+        self.stream_id
+    }
+
+    /// Whether the head of the final response was sent.
+    #[inline]
+    pub fn has_responded(&self) -> bool {
+        self.has_responded
+    }
+
+    /// Whether the client may still send some of its request.
+    #[inline]
+    pub fn is_receiving(&self) -> bool {
+        self.mux.borrow().is_receiving(self.slot)
+    }
+
+    /// Rejects a malformed request with RST_STREAM (RFC 9113 §8.1.1).
+    #[inline]
+    pub fn reject(mut self, reason: Reason) {
+        self.send_state = SendState::Done;
+        self.mux.borrow_mut().reset_stream(self.slot, reason);
+    }
+
+    /// Discards buffered bytes of the request body, and returns how many; 0 at its end.
+    #[inline]
+    pub fn poll_discard(&self, cx: &Context<'_>) -> Poll<usize> {
+        self.mux.borrow_mut().poll_discard(self.slot, cx)
+    }
+
+    /// Aborts the response, unless it is complete.
+    #[inline]
+    pub fn reset(&mut self) {
+        if self.send_state != SendState::Done {
+            self.send_state = SendState::Done;
+            self.mux.borrow_mut().reset_stream(self.slot, Reason::INTERNAL_ERROR);
+        }
+    }
+
+    #[inline]
+    pub fn send_head(&mut self, head: &Head, end_stream: bool) -> io::Result<()> {
+        let is_final = head.status() >= 200;
+        let end_stream = is_final && (end_stream || self.is_head || matches!(head.status(), 204 | 304));
+        self.mux.borrow_mut().send_response_head(self.slot, head, end_stream)?;
+        if is_final {
+            self.has_responded = true;
+            self.send_state = if end_stream { SendState::Done } else { SendState::Body };
+        }
+        Ok(())
+    }
+
+    #[inline]
+    pub fn send_continue(&mut self) -> io::Result<()> {
+        self.mux.borrow_mut().send_continue(self.slot)
+    }
+
+    /// Sends a whole response that is given as HTTP/1.1 text.
+    pub fn send_raw_response(&mut self, text: &[u8]) -> io::Result<()> {
+        let mut head = Head::default();
+        let Ok(Some(used)) = head.parse_response(text, LOCAL_HEAD_BYTES_MAX) else {
+            return Err(io::ErrorKind::InvalidData.into());
+        };
+        let body = &text[used..];
+        self.send_head(&head, body.is_empty())?;
+        if self.send_state == SendState::Body {
+            self.send_state = SendState::Done;
+            self.mux.borrow_mut().send_buffered_body(self.slot, body);
+        }
+        Ok(())
+    }
+
+    /// Sends some of `bytes`, and returns how many. `end` marks the last bytes of the body, and holds its trailers.
+    #[inline]
+    pub fn poll_send_frame(
+        &mut self,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+        end: Option<&[u8]>,
+    ) -> Poll<io::Result<usize>> {
+        if self.send_state != SendState::Body {
+            return Poll::Ready(Ok(bytes.len()));
+        }
+        let sent = self.mux.borrow_mut().poll_send_body(self.slot, cx, bytes, end);
+        if end.is_some() && matches!(sent, Poll::Ready(Ok(n)) if n == bytes.len()) {
+            self.send_state = SendState::Done;
+        }
+        sent
+    }
+
+    #[inline]
+    pub fn take_trailers(&mut self, out: &mut Vec<u8>) {
+        self.mux.borrow_mut().take_trailers(self.slot, out);
+    }
+
+    #[inline]
+    pub fn poll_peer_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.send_state == SendState::Done {
+            Poll::Pending
+        } else {
+            self.mux.borrow_mut().poll_reset(self.slot, cx)
+        }
+    }
+}
+
+/// Releases the stream, and resets it if the response is incomplete.
+impl Drop for ServerStream {
+    fn drop(&mut self) {
+        self.mux.borrow_mut().release_stream(self.slot);
+    }
+}
+
+impl AsyncRead for ServerStream {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        self.mux.borrow_mut().poll_read(self.slot, cx, buffer)
+    }
+}
+
+impl AsyncWrite for ServerStream {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.get_mut().poll_send_frame(cx, bytes, None)
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+}

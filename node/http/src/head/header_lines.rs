@@ -1,0 +1,32 @@
+//! Writes and parses headers as HTTP/1.1 lines. Pure.
+
+use std::borrow::Cow;
+
+/// Appends a header as `name: value` and CRLF.
+#[inline]
+pub fn write_line(name: &[u8], value: &[u8], out: &mut Vec<u8>) {
+    for part in [name, b": ", value, b"\r\n"] {
+        out.extend_from_slice(part);
+    }
+}
+
+/// Returns the names and values in a buffer of header lines.
+#[inline]
+pub fn parse_lines(lines: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
+    lines.split(|byte| *byte == b'\n').filter_map(|line| {
+        let colon = memchr::memchr(b':', line)?;
+        Some((&line[..colon], line[colon + 1..].trim_ascii()))
+    })
+}
+
+/// Returns a header name in lower case, as HTTP/2 and HTTP/3 require. A name that fits into `scratch` needs no allocation.
+pub(crate) fn lowercase_name<'a>(name: &[u8], scratch: &'a mut [u8; 64]) -> Cow<'a, [u8]> {
+    match scratch.get_mut(..name.len()) {
+        Some(lower) => {
+            lower.copy_from_slice(name);
+            lower.make_ascii_lowercase();
+            Cow::Borrowed(lower)
+        }
+        None => Cow::Owned(name.to_ascii_lowercase()),
+    }
+}

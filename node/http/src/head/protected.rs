@@ -1,0 +1,196 @@
+//! Keeps the client from forging or removing request headers that the proxy sets. Pure.
+//!
+//! CGI, WSGI and PHP read `X_User` and `X-User` as one variable (RFC 3875 §4.1.18), and some of them treat any
+//! punctuation that way. Such names are called aliases here. Some servers also merge trailers into the headers. Code
+//! that sets, removes or verifies a header therefore protects its name, which removes its aliases and any trailers of
+//! that name. Other headers with underscores are forwarded unchanged.
+
+use super::{
+    Head, KnownHeader,
+    header_lines::{parse_lines, write_line},
+    retain_slots, slice,
+};
+
+/// Names that are protected in every request, in addition to those that begin with `X-Forwarded-`.
+const ALWAYS_PROTECTED: [&[u8]; 7] = [
+    b"client-cert",
+    b"client-cert-chain",
+    b"x-real-ip",
+    b"x-request-id",
+    b"content-length",
+    b"transfer-encoding",
+    b"proxy-authorization",
+];
+
+/// The names that must not appear in the trailers of a request.
+#[derive(Default)]
+pub struct ProtectedNames(Vec<Box<[u8]>>);
+
+impl Head {
+    /// Removes the headers listed in `Connection` (RFC 9110 §7.6.1). The list refers to the message as received, so
+    /// this must run before the proxy adds a header. A second call has no effect.
+    ///
+    /// Each [`KnownHeader`] that the next hop depends on, such as `Host` and `Content-Length`, is kept.
+    #[inline]
+    pub fn remove_connection_options(&mut self) {
+        if !std::mem::take(&mut self.framing.options.lists_headers) {
+            return;
+        }
+        let options: Vec<Vec<u8>> = self.tokens(KnownHeader::Connection).map(<[u8]>::to_vec).collect();
+        self.retain(|header| {
+            !matches!(header.kind, KnownHeader::Other | KnownHeader::Date | KnownHeader::Expect)
+                || !options.iter().any(|option| option.eq_ignore_ascii_case(header.name))
+        });
+    }
+
+    /// Removes aliases of the headers that are protected in every request, such as `X_Forwarded_For`.
+    #[inline]
+    pub fn remove_reserved_aliases(&mut self) {
+        let Head { bytes, slots, .. } = self;
+        retain_slots(slots, |slot| {
+            slot.kind != KnownHeader::Other || !is_reserved_alias(slice(bytes, slot.name))
+        });
+    }
+
+    /// Removes the aliases of a request header (such as `X_User` for `X-User`), and bans its name from the trailers.
+    /// Aliases that are themselves protected are kept. A response is not changed.
+    pub fn protect(&mut self, name: &[u8]) {
+        let Head { bytes, slots, protected, status: 0, .. } = self else { return };
+        let is_protected =
+            |name: &[u8]| protected.iter().any(|known| slice(bytes, *known).eq_ignore_ascii_case(name));
+        let is_alias = |other: &[u8]| {
+            is_same_variable(other, name) && !other.eq_ignore_ascii_case(name) && !is_protected(other)
+        };
+        retain_slots(slots, |slot| {
+            slot.name.len() != name.len()
+                || slot.kind != KnownHeader::Other
+                || !is_alias(slice(bytes, slot.name))
+        });
+        if !is_protected(name) {
+            let name = self.push_bytes(name);
+            self.protected.push(name);
+        }
+    }
+
+    /// Removes all headers with this name, and protects the name against aliases and trailers.
+    #[inline]
+    pub fn remove(&mut self, name: &[u8]) {
+        self.remove_named(name);
+        self.protect(name);
+    }
+
+    /// Protects the headers that were set or removed since `before`, for callers that replace all headers at once.
+    pub fn protect_changes(&mut self, before: &Head) {
+        let names = self.iter().chain(before.iter()).map(|header| header.name);
+        let changed = names.filter(|name| self.get_all_named(name).ne(before.get_all_named(name)));
+        let changed: Vec<Vec<u8>> = changed.map(<[u8]>::to_vec).collect();
+        // All are recorded first, so that none of them is removed as an alias of another.
+        for name in &changed {
+            let name = self.push_bytes(name);
+            self.protected.push(name);
+        }
+        changed.iter().for_each(|name| self.protect(name));
+    }
+
+    /// Whether there is more than one header with this name or an alias of it.
+    #[inline]
+    pub fn is_repeated(&self, name: &[u8]) -> bool {
+        self.iter().filter(|header| is_same_variable(header.name, name)).nth(1).is_some()
+    }
+
+    #[inline]
+    pub fn protected_names(&self) -> ProtectedNames {
+        ProtectedNames(self.protected.iter().map(|name| self.slice(*name).into()).collect())
+    }
+}
+
+impl ProtectedNames {
+    /// Removes protected names, credentials and trace context from trailers, which are given as HTTP/1.1 header lines
+    /// (RFC 9110 §6.5.1).
+    pub(crate) fn remove_from(&self, trailers: &mut Vec<u8>) {
+        let is_protected = |name: &[u8]| {
+            let fixed = ALWAYS_PROTECTED.into_iter().chain([&b"authorization"[..], b"traceparent"]);
+            let mut all = fixed.chain(self.0.iter().map(|name| &**name));
+            is_reserved_alias(name) || all.any(|protected| is_same_variable(name, protected))
+        };
+        if parse_lines(trailers).any(|(name, _)| is_protected(name)) {
+            let lines = std::mem::take(trailers);
+            for (name, value) in parse_lines(&lines).filter(|(name, _)| !is_protected(name)) {
+                write_line(name, value, trailers);
+            }
+        }
+    }
+}
+
+/// Whether a name that is not a [`KnownHeader`] is an alias of a header that is always protected.
+#[inline]
+fn is_reserved_alias(name: &[u8]) -> bool {
+    // This runs for every header of every request: the first letter and the length rule out nearly all.
+    let is_candidate = matches!(
+        (name.first(), name.len()),
+        (Some(b'x' | b'X'), 9 | 12..)
+            | (Some(b'c' | b'C'), 11 | 14 | 17)
+            | (Some(b't' | b'T'), 17)
+            | (Some(b'p' | b'P'), 19)
+    );
+    let is_alias =
+        |reserved: &&[u8]| is_same_variable(name, reserved) && !name.eq_ignore_ascii_case(reserved);
+    is_candidate
+        && (name.get(..12).is_some_and(|start| is_same_variable(start, b"x-forwarded-"))
+            || ALWAYS_PROTECTED.iter().any(is_alias))
+}
+
+/// Whether two names are equal if case is ignored and all punctuation counts as the same character.
+fn is_same_variable(one: &[u8], other: &[u8]) -> bool {
+    let fold = |byte: &u8| if byte.is_ascii_alphanumeric() { byte.to_ascii_lowercase() } else { b'_' };
+    one.len() == other.len() && one.iter().map(fold).eq(other.iter().map(fold))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The header names that are left after `change`.
+    fn check(names: &str, change: impl FnOnce(&mut Head)) -> String {
+        let lines: String = names.split(' ').map(|name| format!("{name}: 1\r\n")).collect();
+        let mut head = Head::default();
+        head.parse_request(format!("GET / HTTP/1.1\r\n{lines}\r\n").as_bytes(), 4096).unwrap();
+        change(&mut head);
+        head.iter().map(|header| String::from_utf8_lossy(header.name)).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn only_aliases_of_reserved_headers_are_removed_from_every_request() {
+        let aliases = "X_Forwarded_For x-forwarded_host X.Real.IP x_request_id Content_Length \
+                       Transfer_Encoding Proxy_Authorization";
+        assert_eq!(check(aliases, Head::remove_reserved_aliases), "");
+        let others = "X-Forwarded-For X-Request-Id Content-Length api_key X_User x_forwardedness";
+        assert_eq!(check(others, Head::remove_reserved_aliases), others);
+    }
+
+    #[test]
+    fn a_protected_header_loses_its_aliases() {
+        let names = "X-User X_User x.user X-Users";
+        assert_eq!(check(names, |head| head.protect(b"x-user")), "X-User X-Users");
+        assert_eq!(check(names, |head| head.remove(b"x_user")), "X-Users");
+        assert_eq!(check("Content-Length", |head| head.remove(b"content_length")), "Content-Length");
+        let set_both = |head: &mut Head| {
+            for name in ["x-user", "x_user"] {
+                head.remove(name.as_bytes());
+                head.add(name, &[b"ann"]);
+            }
+        };
+        assert_eq!(check(names, set_both), "X-Users x-user x_user");
+    }
+
+    #[test]
+    fn protected_names_are_removed_from_trailers() {
+        let mut head = Head::default();
+        head.remove(b"x-user");
+        let mut trailers =
+            b"X_User: a\r\nchecksum: 7\r\nAuthorization: b\r\nx_forwarded_for: c\r\nx-request-id: d\r\n"
+                .to_vec();
+        head.protected_names().remove_from(&mut trailers);
+        assert_eq!(trailers, b"checksum: 7\r\n");
+    }
+}

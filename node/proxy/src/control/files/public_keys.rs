@@ -1,0 +1,32 @@
+//! Lists the public keys of the certificates that a configuration would present, so that the caller can forbid some of
+//! them.
+
+use std::path::Path;
+
+use crate::{
+    certificate::{chain, pem::Pem},
+    config::{AppConfig, CertificateSource},
+};
+
+/// Returns the public keys (`SubjectPublicKeyInfo` in DER) in the certificate files that a configuration refers to by
+/// path, each with its file. Unreadable files are skipped: preparing the app reports them.
+pub fn public_keys(config: &AppConfig) -> Vec<(&Path, Vec<u8>)> {
+    let served = config.ports.iter().filter_map(|port| port.tls.as_ref()).flat_map(|tls| &tls.certificates);
+    let presented = config.pools.values().filter_map(|pool| pool.tls.as_ref()?.identity.as_ref());
+    let mut sources: Vec<_> = served.chain(presented).collect();
+    let mut found = Vec::new();
+    while let Some(source) = sources.pop() {
+        match source {
+            CertificateSource::Files { chain, key: _ } => {
+                let keys = Pem::read(chain).and_then(|pem| chain::public_keys(&pem));
+                found.extend(keys.into_iter().flatten().map(|key| (chain.as_path(), key)));
+            }
+            CertificateSource::FirstOf(inner) => sources.extend(inner),
+            CertificateSource::Named { .. }
+            | CertificateSource::Directory(_)
+            | CertificateSource::Stored { .. }
+            | CertificateSource::ByHost { .. } => {}
+        }
+    }
+    found
+}

@@ -1,0 +1,108 @@
+//! Loads one file the way an app does, with the loaders that preparing the app uses, and discards the result.
+
+use std::path::Path;
+
+use crate::{
+    certificate::{chain, pem::Pem},
+    config::{AccessConfig, AppConfig, CertificateSource, RouteConfig, RouteTo, StringMatch, UpstreamTls},
+    files::SecretValue,
+    http::auth,
+    tls::client_auth,
+};
+
+/// Checks that an app can load `file` in every role in which its configuration refers to it by path.
+///
+/// A certificate and its key are checked against each other if both are in the same directory, and so are a client CA and
+/// its revocation lists. No other file is read, so the check does not depend on the machine that runs it.
+///
+/// # Errors
+///
+/// The error names the role and the problem, and contains no key or password.
+pub fn validate(config: &AppConfig, file: &Path) -> Result<(), String> {
+    let role = |role: &'static str| move |error: String| format!("as {role}: {error}");
+    let ca = |path: Option<&Path>| match path == Some(file) {
+        true => chain::roots(&Pem::read(file)?).map(drop),
+        false => Ok(()),
+    };
+    for tls in config.ports.iter().filter_map(|port| port.tls.as_ref()) {
+        for source in &tls.certificates {
+            validate_source(source, file).map_err(role("a server certificate"))?;
+        }
+        ca(tls.client_ca.as_deref()).map_err(role("the CA of clients"))?;
+        if tls.client_crl.as_deref() == Some(file) {
+            client_auth::validate_crls(file).map_err(role("a certificate revocation list"))?;
+        }
+        if let (Some(ca), Some(crl)) = (&tls.client_ca, &tls.client_crl)
+            && (ca == file || crl == file)
+            && ca.parent() == crl.parent()
+        {
+            let used_as = if crl == file { "a certificate revocation list" } else { "the CA of clients" };
+            client_auth::Policy::load(tls, None).map_err(role(used_as))?;
+        }
+    }
+    for tls in config.pools.values().filter_map(|pool| pool.tls.as_ref()) {
+        let UpstreamTls { server_name: _, ca: roots, identity } = tls;
+        ca(Some(roots)).map_err(role("the CA of upstream servers"))?;
+        if let Some(source) = identity {
+            validate_source(source, file).map_err(role("a client certificate"))?;
+        }
+    }
+    let AccessConfig { allow: _, deny: _, basic, jwt, forward: _, grpc: _, signer: _ } = &config.access;
+    if let Some(basic) = basic.as_ref().filter(|basic| basic.file.as_deref() == Some(file)) {
+        auth::validate_passwords(basic).map_err(role("a password file"))?;
+    }
+    if let Some(jwt) = jwt {
+        if Path::new(&jwt.jwks) == file {
+            auth::validate_key_set(file).map_err(role("a JWT key set"))?;
+        }
+        ca(jwt.ca.as_deref()).map_err(role("the CA of a JWKS server"))?;
+    }
+    let mut values = config.routes.iter().flat_map(header_values);
+    if let Some(reference) = values.find(|value| Path::new(value) == file) {
+        SecretValue::resolve(reference).map_err(role("a header value"))?;
+    }
+    Ok(())
+}
+
+/// The values that a route sets or matches exactly.
+fn header_values(route: &RouteConfig) -> impl Iterator<Item = &str> {
+    let edits = [&route.request_headers, &route.response_headers];
+    let edited = edits.into_iter().flat_map(|edits| edits.set.iter().chain(&edits.add));
+    let fixed = match &route.to {
+        RouteTo::Respond(response) => response.headers.as_slice(),
+        RouteTo::Pool(_) | RouteTo::Split(_) | RouteTo::Redirect(_) => &[],
+    };
+    let matched = route.headers.iter().chain(&route.query).filter_map(|condition| match &condition.value {
+        StringMatch::Exact(value) => Some(value.as_str()),
+        StringMatch::Present(_) | StringMatch::Regex(_) => None,
+    });
+    edited.chain(fixed).map(|(_, value)| value.as_str()).chain(matched)
+}
+
+/// Checks that a file with a chain and its key can be loaded as a server or client certificate.
+///
+/// # Errors
+///
+/// The error describes the problem and contains no key material.
+pub fn validate_certificate(file: &Path) -> Result<(), String> {
+    let pem = Pem::read(file)?;
+    chain::check(&pem, &pem).map(drop)
+}
+
+fn validate_source(source: &CertificateSource, file: &Path) -> Result<(), String> {
+    match source {
+        CertificateSource::Files { chain, key } if chain != file && key != file => Ok(()),
+        CertificateSource::Files { chain, key } if chain.parent() == key.parent() => {
+            chain::check(&Pem::read(chain)?, &Pem::read(key)?).map(drop)
+        }
+        CertificateSource::Files { chain, key: _ } if chain == file => chain::check_chain(&Pem::read(file)?),
+        CertificateSource::Files { .. } => chain::check_key(&Pem::read(file)?),
+        CertificateSource::FirstOf(sources) => {
+            sources.iter().try_for_each(|source| validate_source(source, file))
+        }
+        CertificateSource::Named { .. }
+        | CertificateSource::Directory(_)
+        | CertificateSource::Stored { .. }
+        | CertificateSource::ByHost { .. } => Ok(()),
+    }
+}

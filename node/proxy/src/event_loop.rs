@@ -1,0 +1,160 @@
+//! The thread of a worker, and the loop that accepts its connections and executes the control plane's commands.
+//!
+//! A worker makes no decisions itself.
+
+use std::{
+    io,
+    pin::pin,
+    rc::{Rc, Weak},
+    sync::{self, Arc},
+    thread,
+    time::Duration,
+};
+
+use tokio::{
+    runtime::{Builder, LocalOptions, RuntimeMetrics},
+    sync::{mpsc, oneshot},
+    task::yield_now,
+    time::MissedTickBehavior,
+};
+
+use crate::{
+    accept::listener::Listeners,
+    net::socket::PortSockets,
+    port::{ListenerState, PortBinding},
+    runtime::{clock::TICK, sweep::SweepList, time_slice},
+    upstream::pool::RunningPool,
+    worker::{MAINTENANCE_INTERVAL, Worker, WorkerShared},
+};
+
+/// Capacity of a worker's command queue: several commands for each of the 65,536 possible ports. A full queue means
+/// that the thread has been stalled for a long time, which the watchdog has reported by then.
+const COMMANDS_MAX: usize = 1 << 18;
+
+/// A command from the control plane to a worker.
+pub(crate) enum WorkerCommand {
+    /// Accept connections on a port from now on.
+    Listen { listener: Arc<ListenerState>, sockets: Arc<PortSockets> },
+    /// Accept what is left in the backlog, release the socket, and then signal `done`.
+    Close { listener_id: u64, done: oneshot::Sender<()> },
+    /// Start the filters of an app that serves a port.
+    StartFilters { listener_id: u64, binding: Arc<PortBinding> },
+    /// Abort the sessions of a closing UDP port.
+    AbortUdpSessions { listener_id: u64 },
+    /// Abort all connections and requests that still use a generation.
+    AbortGeneration { generation: u64 },
+    /// Drain client connections gracefully, spread over this period; `None` = stop draining.
+    Drain { period: Option<Duration> },
+    /// The node is shutting down: wake every waiting task, so that it rechecks its state.
+    Stop,
+    /// Abort all connections.
+    AbortAll,
+    /// Exit the thread.
+    Exit,
+    /// Preconnect to the endpoints of a pool, for as long as the pool runs.
+    Preconnect { pool: sync::Weak<RunningPool> },
+    /// Reply with the ids of the listeners on which this worker accepts connections.
+    ListListeners { reply: oneshot::Sender<Vec<u64>> },
+    /// Block the thread; for tests of the watchdog.
+    Stall { time: Duration },
+    /// Make the accept task of a port panic; for tests of its restart.
+    InjectAcceptPanic { listener_id: u64 },
+}
+
+/// The control plane's handle to a worker.
+pub(crate) struct WorkerHandle {
+    pub(crate) commands: mpsc::Sender<WorkerCommand>,
+    pub(crate) thread: thread::JoinHandle<()>,
+    pub(crate) runtime: RuntimeMetrics,
+}
+
+/// Spawns the thread of one worker. It exits on `WorkerCommand::Exit`, or when its handle is dropped.
+pub(crate) fn start(index: usize, shared: Arc<WorkerShared>) -> io::Result<WorkerHandle> {
+    let (commands, inbox) = mpsc::channel(COMMANDS_MAX);
+    let (started, starting) = std::sync::mpsc::sync_channel(1);
+    let thread = thread::Builder::new().name(format!("proxy-{index}")).spawn(move || {
+        time_slice::shorten();
+        // A local runtime must stay on the thread that created it.
+        let runtime = Builder::new_current_thread().enable_all().build_local(LocalOptions::default());
+        let runtime = match runtime {
+            Ok(runtime) => runtime,
+            Err(error) => return drop(started.send(Err(error))),
+        };
+        if started.send(Ok(runtime.metrics())).is_err() {
+            return;
+        }
+        runtime.block_on(async {
+            let worker = Rc::new(Worker::new(index, shared));
+            run(worker, inbox).await;
+        });
+    })?;
+    let runtime = starting.recv().map_err(io::Error::other)??;
+    Ok(WorkerHandle { commands, thread, runtime })
+}
+
+async fn run(worker: Rc<Worker>, mut inbox: mpsc::Receiver<WorkerCommand>) {
+    let mut listeners = Listeners::new(Rc::clone(&worker));
+    let mut tick = tokio::time::interval(TICK);
+    tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    let mut maintenance = pin!(run_maintenance(&worker));
+    loop {
+        // `recv`, `tick` and `ended` are cancel-safe. `maintenance` is pinned outside the loop and resumes where it was.
+        tokio::select! {
+            command = inbox.recv() => match command {
+                Some(WorkerCommand::Listen { listener, sockets }) => {
+                    listeners.listen(listener, sockets);
+                    // This takes some tens of microseconds, and a thousand such commands may come in a row.
+                    yield_now().await;
+                }
+                Some(WorkerCommand::Close { listener_id: listener, done }) => listeners.close(listener, done),
+                Some(WorkerCommand::StartFilters { listener_id: listener, binding }) => listeners.start_filters(listener, &binding),
+                Some(WorkerCommand::AbortUdpSessions { listener_id: listener }) => listeners.abort_sessions(listener),
+                Some(WorkerCommand::AbortGeneration { generation }) => worker.clock.abort_generation(generation),
+                Some(WorkerCommand::Drain { period }) => {
+                    worker.set_drain(period);
+                    worker.parking.wake_due(&worker);
+                }
+                Some(WorkerCommand::Preconnect { pool }) => {
+                    worker.preconnector.add(pool);
+                    worker.preconnector.replenish(&worker);
+                }
+                Some(WorkerCommand::Stop) => {
+                    worker.clock.wake_all();
+                    worker.parking.wake_due(&worker);
+                }
+                Some(WorkerCommand::AbortAll) => {
+                    worker.parking.wake_all(&worker);
+                    worker.clock.abort_all();
+                }
+                Some(WorkerCommand::InjectAcceptPanic { listener_id: listener }) => listeners.inject_failure(listener),
+                // The receiver is gone if the caller has timed out.
+                Some(WorkerCommand::ListListeners { reply }) => drop(reply.send(listeners.listener_ids())),
+                Some(WorkerCommand::Stall { time }) => stall(time),
+                Some(WorkerCommand::Exit) | None => break,
+            },
+            now = tick.tick() => worker.tick(now),
+            () = listeners.supervise() => {}
+            () = &mut maintenance => {}
+        }
+    }
+    worker.registry.flush_now();
+    worker.log.flush();
+}
+
+/// Runs periodic maintenance for the lifetime of the worker; see [`SweepList`].
+async fn run_maintenance(worker: &Rc<Worker>) {
+    let mut interval = tokio::time::interval(MAINTENANCE_INTERVAL);
+    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        interval.tick().await;
+        worker.maintain().await;
+        worker.parking.wake_due(worker);
+        worker.preconnector.replenish(worker);
+        (worker.shared.release_memory)();
+    }
+}
+
+#[allow(clippy::disallowed_methods, reason = "this test hook blocks the worker thread on purpose")]
+fn stall(time: Duration) {
+    thread::sleep(time);
+}

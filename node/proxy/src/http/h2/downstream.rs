@@ -1,0 +1,99 @@
+//! Lets the request pipeline use an HTTP/2 stream like a client connection.
+
+use std::{
+    future::poll_fn,
+    io,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use flotilla_http::{
+    h2::{stream::ServerStream, window::GROWN_BYTES_MAX},
+    head::Head,
+};
+
+use crate::{
+    http::connection::Downstream,
+    net::{body_io::BodyIo, stream::Stream},
+    runtime::clock::Timer,
+    worker::Worker,
+};
+
+/// How long the rest of a request is discarded after its response, before the stream is reset. It is short, because
+/// browsers report the response only once their upload has ended.
+const DISCARD_TIME_MAX: Duration = Duration::from_secs(2);
+/// Maximum number of request bytes to discard. It is more than a client can send before it receives the response.
+const DISCARD_BYTES_MAX: u64 = 2 * GROWN_BYTES_MAX;
+
+/// Discards the rest of a request whose response was already sent, up to a time and size limit. RFC 9113 §8.1
+/// allows an immediate RST_STREAM(NO_ERROR), but curl 7 drops a response that it reads together with the reset.
+pub(super) async fn discard_request(stream: &ServerStream, worker: &Worker, timer: &Timer) {
+    let mut discarded = 0;
+    let discard = poll_fn(|cx| {
+        while discarded < DISCARD_BYTES_MAX
+            && let n @ 1.. = ready!(stream.poll_discard(cx))
+        {
+            discarded += n as u64;
+        }
+        Poll::Ready(())
+    });
+    let _done_or_timed_out =
+        worker.clock.timeout_at(timer, worker.clock.after(DISCARD_TIME_MAX), discard).await;
+}
+
+impl Downstream for ServerStream {
+    const IS_FRAMED: bool = true;
+    const VERSION: Option<&'static str> = Some("HTTP/2.0");
+
+    /// Boxes the future, so that its memory is freed before a long-running response body is streamed.
+    fn maybe_box<F: Future>(future: F) -> impl Future<Output = F::Output> {
+        Box::pin(future)
+    }
+
+    async fn wait_delivered(&mut self, _: &Worker, _: &Timer) {
+        // Nothing to wait for: RST_STREAM is queued after everything that was already sent.
+    }
+
+    fn into_stream(self) -> Option<Stream> {
+        None
+    }
+
+    fn reset(&mut self) {
+        ServerStream::reset(self);
+    }
+
+    fn send_head(&mut self, head: &Head, end_stream: bool) -> io::Result<()> {
+        ServerStream::send_head(self, head, end_stream)
+    }
+
+    fn send_continue(&mut self) -> io::Result<()> {
+        ServerStream::send_continue(self)
+    }
+
+    fn send_raw_response(&mut self, text: &[u8]) -> io::Result<()> {
+        ServerStream::send_raw_response(self, text)
+    }
+}
+
+impl BodyIo for ServerStream {
+    fn is_framed(&self) -> bool {
+        true
+    }
+
+    fn poll_send_frame(
+        &mut self,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+        end: Option<&[u8]>,
+    ) -> Poll<io::Result<usize>> {
+        ServerStream::poll_send_frame(self, cx, bytes, end)
+    }
+
+    fn take_trailers(&mut self, out: &mut Vec<u8>) {
+        ServerStream::take_trailers(self, out);
+    }
+
+    fn poll_peer_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        ServerStream::poll_peer_closed(self, cx)
+    }
+}

@@ -1,0 +1,128 @@
+//! The interface through which a message body is read from or written to a connection or stream.
+
+use std::{
+    io,
+    pin::Pin,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use flotilla_http::h2::mux::Mux;
+use rustix::fd::AsFd as _;
+use socket2::{SockRef, TcpKeepalive};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, Interest},
+    net::TcpStream,
+};
+
+use crate::net::stream::Stream;
+
+/// Idle time before the first TCP keep-alive probe to a half-closed client. If the client has closed its socket, its
+/// kernel responds with a reset, but only after the minute for which it keeps the half-closed connection
+/// (`net.ipv4.tcp_fin_timeout`).
+pub(crate) const PROBE_AFTER: Duration = Duration::from_secs(30);
+
+/// Interval between TCP keep-alive probes.
+pub(crate) const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Number of unacknowledged probes after which the client counts as disconnected.
+pub(crate) const PROBE_RETRIES: u32 = 6;
+
+/// A future that completes when the connection is reset.
+pub(crate) type Disconnected = Pin<Box<dyn Future<Output = ()>>>;
+
+/// Watches a connection that is no longer read for a reset. Returns `None` if it cannot be watched.
+pub(crate) fn watch_for_reset(stream: &TcpStream) -> Option<Disconnected> {
+    let socket = SockRef::from(stream);
+    if !socket.keepalive().unwrap_or(true) {
+        let probes = TcpKeepalive::new().with_time(PROBE_AFTER).with_interval(PROBE_INTERVAL);
+        if let Err(error) = socket.set_tcp_keepalive(&probes.with_retries(PROBE_RETRIES)) {
+            tracing::debug!(%error, "failed to enable TCP keep-alive on a half-closed client connection");
+        }
+    }
+    // A duplicate of the descriptor can wait for a reset without borrowing the stream, which is being written to.
+    let duplicate = stream.as_fd().try_clone_to_owned().map(std::net::TcpStream::from);
+    match duplicate.and_then(TcpStream::from_std) {
+        Ok(duplicate) => Some(Box::pin(async move {
+            // Waiting fails only when the runtime shuts down.
+            let _reset = duplicate.ready(Interest::ERROR).await;
+        })),
+        Err(error) => {
+            tracing::warn!(%error, "failed to watch a half-closed client connection");
+            None
+        }
+    }
+}
+
+/// The connection or stream that carries a body: either an HTTP/1 byte stream, or an HTTP/2 or HTTP/3 stream, whose
+/// frames delimit the body.
+pub(crate) trait BodyIo: AsyncRead + AsyncWrite + Unpin {
+    /// Whether bodies are carried in HTTP/2 or HTTP/3 frames instead of an HTTP/1 byte stream.
+    fn is_framed(&self) -> bool {
+        false
+    }
+    /// Sends some of `bytes`, and returns how many. If the third argument is `Some`, these are the last bytes of the
+    /// body, and it holds the trailers as header lines.
+    fn poll_send_frame(
+        &mut self,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+        _: Option<&[u8]>,
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(self).poll_write(cx, bytes)
+    }
+    /// Writes some of the final bytes before the connection is closed, and returns how many.
+    fn poll_write_last(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(self).poll_write(cx, bytes)
+    }
+    /// Appends the trailers of a framed body to the vector, as header lines.
+    fn take_trailers(&mut self, _: &mut Vec<u8>) {}
+    /// Ready once the peer of a framed stream has stopped waiting for data.
+    fn poll_peer_closed(&mut self, _: &mut Context<'_>) -> Poll<()> {
+        Poll::Pending
+    }
+    /// Whether there is a TCP socket that bytes may be written to directly.
+    fn is_plain_tcp(&self) -> bool {
+        self.plain_tcp().is_some()
+    }
+    /// The TCP socket, if bytes may be written to it directly; `None` with TLS or HTTP/2.
+    fn plain_tcp(&self) -> Option<&TcpStream> {
+        None
+    }
+    /// Ready once the connection is registered with the runtime, so that a disconnect of the peer can be detected.
+    fn poll_registered(&mut self, _: &mut Context<'_>) -> Poll<()> {
+        Poll::Ready(())
+    }
+    /// Returns a future that completes when a half-closed client disconnects. `None`: that cannot be detected.
+    fn watch_disconnect(&self) -> Option<Disconnected> {
+        None
+    }
+}
+
+impl BodyIo for Stream {
+    fn plain_tcp(&self) -> Option<&TcpStream> {
+        match self {
+            Stream::Plain(stream) => Some(stream),
+            Stream::Tls(_) => None,
+        }
+    }
+
+    fn watch_disconnect(&self) -> Option<Disconnected> {
+        watch_for_reset(self.tcp())
+    }
+}
+
+/// Writes the queued frames to `io`.
+pub(crate) fn poll_flush_frames(
+    mux: &mut Mux,
+    cx: &mut Context<'_>,
+    io: &mut (impl AsyncWrite + Unpin),
+) -> Poll<io::Result<()>> {
+    while !mux.unsent().is_empty() {
+        match ready!(Pin::new(&mut *io).poll_write(cx, mux.unsent()))? {
+            0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+            n => mux.mark_written(n),
+        }
+    }
+    Pin::new(io).poll_flush(cx)
+}

@@ -1,0 +1,36 @@
+//! Why a connection ended, and how to abort one.
+
+use std::{os::fd::AsFd, time::Duration};
+
+use socket2::SockRef;
+
+use crate::runtime::clock::Expiry;
+
+/// The reason why a connection ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CloseReason {
+    Done,
+    /// The client reset the connection, or closed it in the middle of a message. Clients that only check whether the
+    /// port is open do that.
+    ClientReset,
+    /// The target or this proxy aborted the connection.
+    Aborted,
+    Idle,
+    Cut,
+    NoTarget,
+}
+
+impl From<Expiry> for CloseReason {
+    fn from(expired: Expiry) -> CloseReason {
+        match expired {
+            Expiry::Deadline => CloseReason::Idle,
+            Expiry::Aborted => CloseReason::Cut,
+        }
+    }
+}
+
+/// Makes the next close send a TCP RST, so that the peer cannot mistake it for a clean shutdown.
+pub(crate) fn reset_on_close(stream: &impl AsFd) {
+    // This fails only if the peer has closed already.
+    let _closed = SockRef::from(stream).set_linger(Some(Duration::ZERO));
+}

@@ -1,0 +1,247 @@
+//! Admission control: the connection limits of the node, and the limits and access rules of an app.
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    os::fd::AsFd,
+    sync::Arc,
+};
+
+use crate::{
+    config::{AppConfig, Protocol},
+    generation::{session::AdmittedConnection, state::WorkerConfig},
+    group::GroupFull,
+    http,
+    limit::admission::{ConnectionPermit, LimitReached, SourceCounts},
+    net::{close::reset_on_close, ip_rules::IpAccessList},
+    port::LocalBinding,
+    worker::Worker,
+};
+
+/// An app's access rules: allowed client addresses, and the connection limit per client.
+pub(crate) struct AccessRules {
+    access: Option<IpAccessList>,
+    /// Open connections per client across all generations of the app, and the limit per client.
+    sources: Option<(Arc<SourceCounts>, usize)>,
+}
+
+impl AccessRules {
+    /// Compiles the rules; `None` if the app has none. `sources` is created by the first generation that limits
+    /// connections per client.
+    pub(crate) fn compile(
+        app: &AppConfig,
+        sources: &mut Option<Arc<SourceCounts>>,
+    ) -> Option<Arc<AccessRules>> {
+        let access = IpAccessList::new(&app.access.allow, &app.access.deny);
+        let max = app.limits.max_connections_per_source;
+        let sources = (max > 0).then(|| (Arc::clone(sources.get_or_insert_default()), max));
+        (access.is_some() || sources.is_some()).then(|| Arc::new(AccessRules { access, sources }))
+    }
+}
+
+/// Why a connection is rejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RejectReason {
+    /// The memory budget is nearly used up.
+    Overload,
+    NodeLimit,
+    /// The client address has reached the node's per-source connection limit.
+    NodeSourceLimit,
+    /// The client address has reached the app's per-source connection limit.
+    AppSourceLimit,
+    AppLimit,
+    AccessDenied,
+    ProxyHeader,
+    /// The client closed the connection before sending a PROXY header, as TCP health checks and port scans do.
+    ClientClosed,
+}
+
+/// Admits a connection on a port without listener filters. `None` if it was rejected.
+pub(crate) fn admit(
+    worker: &Worker,
+    binding: &LocalBinding,
+    worker_config: &WorkerConfig,
+    stream: &impl AsFd,
+    peer: SocketAddr,
+) -> Option<AdmittedConnection> {
+    let permit = acquire_node_permit(worker, worker_config, peer.ip());
+    match permit.and_then(|permit| admit_to_app(binding, worker_config, permit, peer)) {
+        Ok(guard) => Some(guard),
+        Err(reason) => {
+            reject(worker, worker_config, stream, peer, reason);
+            None
+        }
+    }
+}
+
+/// Acquires the node's connection permit for a connection without a PROXY header.
+pub(crate) fn acquire_node_permit(
+    worker: &Worker,
+    worker_config: &WorkerConfig,
+    client: IpAddr,
+) -> Result<ConnectionPermit, RejectReason> {
+    if worker.shared.overload.is_shedding() {
+        return Err(RejectReason::Overload);
+    }
+    let admission = &worker.shared.admission;
+    // A trusted proxy carries many clients, so it is exempt from the per-source limit.
+    let permit = if worker_config.shared.trusts(client) {
+        admission.admit_without_source()
+    } else {
+        admission.admit(client)
+    };
+    Ok(permit?)
+}
+
+/// Checks an app's access rules, and acquires the permits of the app, its port and its group for a connection.
+pub(crate) fn admit_to_app(
+    binding: &LocalBinding,
+    worker_config: &WorkerConfig,
+    permit: ConnectionPermit,
+    client: SocketAddr,
+) -> Result<AdmittedConnection, RejectReason> {
+    let generation = &worker_config.shared.generation;
+    let mut source = None;
+    if let Some(rules) = &worker_config.shared.access_rules {
+        let ip = client.ip();
+        if !worker_config.shared.admits(ip) {
+            return Err(RejectReason::AccessDenied);
+        }
+        if let Some((sources, max)) = &rules.sources
+            && !worker_config.shared.trusts(ip)
+            && !permit.is_balancer(ip)
+        {
+            source = Some(sources.try_acquire(ip, *max).ok_or(RejectReason::AppSourceLimit)?);
+        }
+    }
+    let app = generation
+        .connection_limit
+        .try_acquire(generation.config.limits.max_connections)
+        .ok_or(RejectReason::AppLimit)?;
+    let on_port = binding
+        .shared
+        .connection_limit
+        .try_acquire(worker_config.shared.max_connections)
+        .ok_or(RejectReason::AppLimit)?;
+    let in_group = generation.membership.admit().map_err(|GroupFull| RejectReason::AppLimit)?;
+    Ok(AdmittedConnection::new(worker_config, (permit, app, on_port, in_group, source)))
+}
+
+/// Counts a rejected connection, and logs a warning if the operator may need to change a per-source limit.
+pub(crate) fn record_rejection(
+    worker: &Worker,
+    worker_config: &WorkerConfig,
+    client: SocketAddr,
+    reason: RejectReason,
+) {
+    let metrics = &worker_config.local.metrics;
+    if let (true, Some(stats)) = (reason.is_app_specific(), &worker_config.stats) {
+        stats.record_rejected();
+    }
+    if let Some(setting) = reason.source_limit_setting()
+        && worker.shared.admission.may_warn(worker.clock.now())
+    {
+        let app = &worker_config.local.generation.config.app;
+        tracing::warn!(
+            address = %client.ip().to_canonical(), %app, setting,
+            "connection rejected: per-source connection limit reached; if this address is a load balancer, add it to \
+             the listener's `trusted_proxies`"
+        );
+    }
+    match reason {
+        RejectReason::Overload => {
+            worker.limit_metrics.memory.inc();
+            metrics.rejected_overload.inc();
+        }
+        RejectReason::NodeLimit | RejectReason::AppLimit => {
+            worker.limit_metrics.connections.inc();
+            metrics.rejected_limit.inc();
+        }
+        RejectReason::NodeSourceLimit | RejectReason::AppSourceLimit => {
+            worker.limit_metrics.per_source.inc();
+            metrics.rejected_limit.inc();
+        }
+        RejectReason::AccessDenied => metrics.rejected_access.inc(),
+        RejectReason::ProxyHeader | RejectReason::ClientClosed => metrics.rejected_proxy_header.inc(),
+    }
+}
+
+pub(crate) fn reject(
+    worker: &Worker,
+    worker_config: &WorkerConfig,
+    stream: &impl AsFd,
+    client: SocketAddr,
+    reason: RejectReason,
+) {
+    record_rejection(worker, worker_config, client, reason);
+    let is_plain = worker_config.shared.listener_filters.as_ref().is_none_or(|filters| filters.tls.is_none());
+    match (worker_config.shared.protocol, reason) {
+        (Protocol::Http | Protocol::Http3, RejectReason::AppLimit | RejectReason::Overload) if is_plain => {
+            http::reject_over_limit(stream)
+        }
+        (
+            Protocol::Http | Protocol::Http3,
+            RejectReason::Overload
+            | RejectReason::NodeLimit
+            | RejectReason::NodeSourceLimit
+            | RejectReason::AppSourceLimit
+            | RejectReason::AppLimit,
+        ) => {}
+        // Reset, so that the client does not mistake the rejection for a normal close without data.
+        (Protocol::Tcp | Protocol::Udp, _)
+        | (
+            Protocol::Http | Protocol::Http3,
+            RejectReason::AccessDenied | RejectReason::ProxyHeader | RejectReason::ClientClosed,
+        ) => reset_on_close(stream),
+    }
+}
+
+impl RejectReason {
+    /// Whether a retry would be rejected as well.
+    pub(crate) fn is_permanent(self) -> bool {
+        match self {
+            RejectReason::Overload
+            | RejectReason::NodeLimit
+            | RejectReason::NodeSourceLimit
+            | RejectReason::AppSourceLimit
+            | RejectReason::AppLimit => false,
+            RejectReason::AccessDenied | RejectReason::ProxyHeader | RejectReason::ClientClosed => true,
+        }
+    }
+
+    /// Whether another generation of the app might have accepted the connection.
+    fn is_app_specific(self) -> bool {
+        match self {
+            RejectReason::Overload | RejectReason::NodeLimit | RejectReason::ClientClosed => false,
+            RejectReason::NodeSourceLimit
+            | RejectReason::AppSourceLimit
+            | RejectReason::AppLimit
+            | RejectReason::AccessDenied
+            | RejectReason::ProxyHeader => true,
+        }
+    }
+
+    /// Returns the name of the setting behind this rejection, if it is a per-source limit.
+    fn source_limit_setting(self) -> Option<&'static str> {
+        match self {
+            RejectReason::NodeSourceLimit => Some("max_connections_per_source of the node"),
+            RejectReason::AppSourceLimit => Some("limits.max_connections_per_ip of the app"),
+            RejectReason::Overload | RejectReason::NodeLimit | RejectReason::AppLimit => None,
+            RejectReason::AccessDenied | RejectReason::ProxyHeader | RejectReason::ClientClosed => None,
+        }
+    }
+}
+
+impl AccessRules {
+    pub(crate) fn allows(&self, client: IpAddr) -> bool {
+        self.access.as_ref().is_none_or(|access| access.allows(client))
+    }
+}
+
+impl From<LimitReached> for RejectReason {
+    fn from(limit: LimitReached) -> RejectReason {
+        match limit {
+            LimitReached::Node => RejectReason::NodeLimit,
+            LimitReached::Source => RejectReason::NodeSourceLimit,
+        }
+    }
+}

@@ -1,0 +1,43 @@
+//! The settings for the steps between accept and the application protocol: the PROXY header and TLS.
+
+use std::sync::Arc;
+
+use crate::{
+    config::{PortConfig, ProxyProtocol},
+    net::{ip_rules::Networks, proxy_protocol},
+    tls::Tls,
+};
+
+/// The steps that a port runs before the application protocol starts. A port that needs none has no `ListenerFilters`.
+pub(crate) struct ListenerFilters {
+    pub(crate) tls: Option<Arc<Tls>>,
+    pub(crate) proxy_protocol: ProxyProtocol,
+    /// Proxies that are trusted to report the client address, in a PROXY header or in request headers.
+    pub(crate) trusted_proxies: Networks,
+    /// Whether routes match on SNI, so that the ClientHello must be read even if the proxy does not terminate TLS.
+    pub(crate) routes_by_sni: bool,
+}
+
+impl ListenerFilters {
+    /// Compiles the settings of a port; `None` if it needs no listener filters. `previous` belongs to the same port in
+    /// another generation of the app; its TLS state is reused if the settings are equal.
+    pub(crate) fn compile(
+        port: &PortConfig,
+        routes_by_sni: bool,
+        previous: Option<&Arc<ListenerFilters>>,
+    ) -> Result<Option<Arc<ListenerFilters>>, String> {
+        let previous_tls = previous.and_then(|filters| filters.tls.as_ref());
+        let tls = match (&port.tls, previous_tls) {
+            (None, _) => None,
+            (Some(config), Some(existing)) if existing.config == *config => Some(Arc::clone(existing)),
+            (Some(config), existing) => {
+                let tls = Tls::load(config, existing.map(|existing| &**existing));
+                Some(Arc::new(tls.map_err(|error| format!("port {}: {error}", port.port))?))
+            }
+        };
+        let (proxy_protocol, trusted_proxies) = (port.proxy_protocol, Networks::new(&port.trusted_proxies));
+        let has_work = tls.is_some() || !trusted_proxies.is_empty() || routes_by_sni;
+        Ok(has_work
+            .then(|| Arc::new(ListenerFilters { tls, proxy_protocol, trusted_proxies, routes_by_sni })))
+    }
+}

@@ -1,0 +1,102 @@
+//! A read buffer for a connection. It takes memory from the pool only while it holds unconsumed bytes.
+
+use std::{
+    io,
+    task::{Context, Poll},
+};
+
+use bytes::Bytes;
+use tokio::io::AsyncRead;
+
+use crate::runtime::buffers::{Buffer, ReadBufferPool};
+
+/// Bytes read ahead from one connection.
+#[derive(Default)]
+pub(crate) struct ReadBuffer {
+    pub(crate) buffer: Option<Buffer>,
+    /// How many bytes at the front of the buffer were consumed.
+    pub(crate) start: usize,
+}
+
+impl ReadBuffer {
+    pub(crate) fn bytes(&self) -> &[u8] {
+        self.buffer.as_ref().map_or(&[], |buffer| &buffer[self.start..])
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.buffer.as_ref().is_none_or(|buffer| self.start == buffer.len())
+    }
+
+    pub(crate) fn consume(&mut self, n: usize) {
+        self.start += n;
+    }
+
+    /// Whether the buffer has no space for another read.
+    pub(crate) fn is_full(&self) -> bool {
+        self.buffer.as_ref().is_some_and(|buffer| self.start == 0 && buffer.is_full())
+    }
+
+    /// Reads once and returns the number of bytes read; 0 at end of stream. The buffer must not be full.
+    pub(crate) fn poll_fill<R: AsyncRead + Unpin>(
+        &mut self,
+        cx: &mut Context<'_>,
+        buffers: &ReadBufferPool,
+        reader: &mut R,
+    ) -> Poll<io::Result<usize>> {
+        self.poll_fill_at_most(cx, buffers, reader, usize::MAX)
+    }
+
+    /// Like [`ReadBuffer::poll_fill`], but reads at most `max` bytes.
+    pub(crate) fn poll_fill_at_most<R: AsyncRead + Unpin>(
+        &mut self,
+        cx: &mut Context<'_>,
+        buffers: &ReadBufferPool,
+        reader: &mut R,
+        max: usize,
+    ) -> Poll<io::Result<usize>> {
+        let buffer = self.buffer.get_or_insert_with(|| buffers.take());
+        if self.start == buffer.len() || buffer.is_full() {
+            buffer.discard(std::mem::take(&mut self.start));
+        }
+        debug_assert!(!buffer.is_full(), "a read into a full buffer looks like EOF");
+        let read = buffer.poll_read(cx, reader, max);
+        if read.is_pending() {
+            self.release_if_empty(buffers);
+        }
+        read
+    }
+
+    /// Moves the bytes to a buffer of twice the size, up to `max` bytes. Returns false if there are already `max` bytes.
+    pub(crate) fn grow(&mut self, max: usize) -> bool {
+        let bytes = self.bytes();
+        if bytes.len() >= max {
+            return false;
+        }
+        *self = ReadBuffer { buffer: Some(Buffer::copy_of(bytes, (2 * bytes.len()).min(max))), start: 0 };
+        true
+    }
+
+    /// Copies out the unconsumed bytes and returns the buffer to the pool.
+    pub(crate) fn into_bytes(self, buffers: &ReadBufferPool) -> Bytes {
+        let bytes = Bytes::copy_from_slice(self.bytes());
+        self.return_to_pool(buffers);
+        bytes
+    }
+
+    /// Discards the unconsumed bytes and returns the buffer to the pool.
+    pub(crate) fn return_to_pool(self, buffers: &ReadBufferPool) {
+        if let Some(buffer) = self.buffer {
+            buffers.put(buffer);
+        }
+    }
+
+    /// Returns the buffer to the pool if it is empty.
+    pub(crate) fn release_if_empty(&mut self, buffers: &ReadBufferPool) {
+        if self.is_empty()
+            && let Some(buffer) = self.buffer.take()
+        {
+            self.start = 0;
+            buffers.put(buffer);
+        }
+    }
+}

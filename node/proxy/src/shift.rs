@@ -1,0 +1,132 @@
+//! Switches an app to a new generation in one call, for programs that have no rollout logic of their own.
+//!
+//! This adds nothing to what [`Proxy`] can do. A caller with canaries, gates and rollbacks takes the steps itself.
+
+use std::collections::BTreeMap;
+
+use crate::{
+    config::AppConfig,
+    control::{PrepareError, UnknownGeneration},
+    proxy::Proxy,
+    upstream::{Resolution, TargetStatus},
+};
+
+/// The reason why [`Proxy::shift`] failed.
+#[derive(Debug, thiserror::Error)]
+pub enum ShiftError {
+    #[error(transparent)]
+    Prepare(#[from] PrepareError),
+    /// The generation was removed while it was getting ready.
+    #[error(transparent)]
+    Removed(#[from] UnknownGeneration),
+}
+
+impl Proxy {
+    /// Prepares a generation, waits until it can serve, routes the traffic of its ports to it, and removes the other
+    /// generations of the app. No connection is interrupted: running sessions continue on their generation.
+    ///
+    /// A generation can serve when each pool has an available endpoint, or when all of the pool's DNS lookups and
+    /// health checks have finished without finding one, since waiting longer would not help. The wait is therefore
+    /// bounded by the timeouts of health checks and lookups.
+    pub async fn shift(&self, config: AppConfig) -> Result<(), ShiftError> {
+        let (app, generation) = (config.app.clone(), config.generation);
+        let mut changed = self.changed();
+        self.prepare(config).await?;
+        loop {
+            changed.mark_unchanged();
+            let status = self.status_of([&*app]);
+            let new = status.iter().find(|status| status.generation == generation);
+            let new = new.ok_or(UnknownGeneration(generation))?;
+            if can_serve(&new.targets) {
+                break;
+            }
+            changed.changed().await.expect("the sender lives as long as the proxy");
+        }
+        self.serve(&app, generation)?;
+        for old in self.status_of([&*app]) {
+            if old.generation != generation {
+                // It is not an error if the generation was already removed.
+                let _already_removed = self.remove(&app, old.generation, None);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn can_serve(targets: &[TargetStatus]) -> bool {
+    let mut pools: BTreeMap<&str, (bool, bool)> = BTreeMap::new();
+    for target in targets {
+        let (is_available, is_decided) = pools.entry(&target.pool).or_insert((false, true));
+        *is_available |= target.endpoints.iter().any(|endpoint| endpoint.available == Some(true));
+        *is_decided &= target.resolution != Resolution::Pending
+            && target.endpoints.iter().all(|endpoint| endpoint.available.is_some());
+    }
+    pools.values().all(|&(is_available, is_decided)| is_available || is_decided)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::upstream::EndpointStatus;
+
+    /// Parses a word per target: the pool's letter, then `?` for a name that is not resolved yet, `!` for one that
+    /// fails, and for each endpoint `+` if available, `-` if not, `.` if not checked yet.
+    #[track_caller]
+    fn check(targets: &str, expected: bool) {
+        let address = std::net::SocketAddr::from(([127, 0, 0, 1], 1));
+        let endpoint = |available| EndpointStatus {
+            address: address.into(),
+            available,
+            last_error: None,
+            ejected: false,
+        };
+        let target = |word: &str| {
+            let mut status = TargetStatus {
+                pool: word[..1].to_owned(),
+                target: word.into(),
+                resolution: Resolution::Resolved,
+                endpoints: Vec::new(),
+            };
+            for mark in word[1..].chars() {
+                match mark {
+                    '?' => status.resolution = Resolution::Pending,
+                    '!' => status.resolution = Resolution::Failed("x".to_owned()),
+                    '+' => status.endpoints.push(endpoint(Some(true))),
+                    '-' => status.endpoints.push(endpoint(Some(false))),
+                    '.' => status.endpoints.push(endpoint(None)),
+                    other => panic!("{other}"),
+                }
+            }
+            status
+        };
+        let targets: Vec<TargetStatus> = targets.split_whitespace().map(target).collect();
+        assert_eq!(can_serve(&targets), expected, "{targets:?}");
+    }
+
+    #[test]
+    fn one_available_endpoint_in_each_pool_is_enough() {
+        check("a+", true);
+        check("a.+-", true);
+        check("a. a+", true);
+        check("a? a+", true);
+        check("a+ b.", false);
+        check("a+ b+", true);
+    }
+
+    #[test]
+    fn a_pool_whose_targets_have_all_failed_is_not_waited_for() {
+        check("", true);
+        check("a-", true);
+        check("a!", true);
+        check("a! a-", true);
+        check("a+ b!", true);
+    }
+
+    #[test]
+    fn pending_lookups_and_health_checks_are_waited_for() {
+        check("a?", false);
+        check("a.", false);
+        check("a-.", false);
+        check("a- a?", false);
+    }
+}

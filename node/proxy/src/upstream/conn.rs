@@ -1,0 +1,271 @@
+//! An upstream connection: either an HTTP/1.1 connection, or one stream of a multiplexed HTTP/2 connection.
+//!
+//! It has no task of its own, and is polled by the task of the client connection that uses it. That saves two task
+//! switches per request, and an idle connection costs nothing. Whether it is still open is checked when it is taken
+//! from the pool, and by the periodic sweep.
+
+use std::{
+    io,
+    pin::Pin,
+    rc::Rc,
+    task::{Context, Poll, ready},
+};
+
+use bytes::Bytes;
+use flotilla_http::{
+    h2::client::{HEAD_BYTES_MAX, HeadError},
+    head::{Head, MalformedHead},
+};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    net::TcpStream,
+};
+
+use super::h2::ClientStreamIo;
+use crate::{
+    metrics::{AppMetrics, LocalCounter},
+    net::{body_io::BodyIo, stream::Stream},
+    runtime::{buffers::ReadBufferPool, read_buf::ReadBuffer},
+    upstream::connect::disable_user_timeout,
+};
+
+/// Maximum size of one read while waiting for a response head. This keeps most of a large body in the socket, where
+/// `splice` can move it.
+const HEAD_READ_BYTES_MAX: usize = 16 * 1024;
+
+/// A connection to an endpoint, with the bytes that were read ahead from it.
+pub(crate) struct UpstreamConn {
+    pub(crate) stream: UpstreamIo,
+    pub(crate) read_buf: ReadBuffer,
+    /// Whether any response byte has been received since the request started.
+    has_received: bool,
+    /// Counts the connection as open. `None` for an HTTP/2 stream, whose connection is counted only once.
+    active: Option<UpstreamGuard>,
+}
+
+/// The transport of a request to an endpoint.
+pub(crate) enum UpstreamIo {
+    /// An HTTP/1.1 connection that only this request uses.
+    Http1(Stream),
+    /// One stream of an HTTP/2 connection that other requests use as well.
+    Http2(Box<ClientStreamIo>),
+}
+
+impl UpstreamConn {
+    pub(crate) fn new(stream: Stream, metrics: &Rc<AppMetrics>) -> UpstreamConn {
+        let active = Some(UpstreamGuard::new(metrics));
+        UpstreamConn {
+            stream: UpstreamIo::Http1(stream),
+            read_buf: ReadBuffer::default(),
+            has_received: false,
+            active,
+        }
+    }
+
+    /// Wraps an HTTP/2 stream for one request. It is not pooled afterwards.
+    pub(crate) fn http2(io: ClientStreamIo) -> UpstreamConn {
+        UpstreamConn {
+            stream: UpstreamIo::Http2(Box::new(io)),
+            read_buf: ReadBuffer::default(),
+            has_received: false,
+            active: None,
+        }
+    }
+
+    pub(crate) fn is_http2(&self) -> bool {
+        matches!(self.stream, UpstreamIo::Http2(_))
+    }
+
+    /// Resets the per-request state before the connection is used for a request.
+    pub(crate) fn start_request(&mut self) {
+        self.has_received = false;
+    }
+
+    /// Sends a request head on an HTTP/2 stream. Returns `None` for HTTP/1.1, where the head is written as text along
+    /// with the body.
+    pub(crate) fn send_http2_head(
+        &mut self,
+        request: &Head,
+        sent: &LocalCounter,
+    ) -> Option<Result<(), HeadError>> {
+        let UpstreamIo::Http2(stream) = &mut self.stream else { return None };
+        sent.add(request.len() as u64);
+        Some(stream.send_request(request))
+    }
+
+    /// Whether an idle connection is still open and has received no unsolicited data. Makes a system call only if the
+    /// socket has become readable since the last read.
+    pub(crate) fn is_open(&mut self, cx: &mut Context<'_>) -> bool {
+        let stream = match &mut self.stream {
+            UpstreamIo::Http1(Stream::Plain(stream)) => stream,
+            // TLS session tickets may arrive at any time, and carry no application data.
+            UpstreamIo::Http1(Stream::Tls(stream)) => {
+                return Pin::new(&mut **stream).poll_read(cx, &mut ReadBuf::new(&mut [0])).is_pending();
+            }
+            UpstreamIo::Http2(_) => return false,
+        };
+        loop {
+            match stream.poll_read_ready(cx) {
+                Poll::Pending => return true,
+                Poll::Ready(Err(_)) => return false,
+                Poll::Ready(Ok(())) => match stream.try_read(&mut [0]) {
+                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                    Ok(_) | Err(_) => return false,
+                },
+            }
+        }
+    }
+
+    /// Reads until the head of a response is complete.
+    pub(crate) fn poll_head(
+        &mut self,
+        cx: &mut Context<'_>,
+        buffers: &ReadBufferPool,
+        metrics: &AppMetrics,
+        head: &mut Head,
+    ) -> Poll<Result<(), HeadError>> {
+        if let UpstreamIo::Http2(stream) = &mut self.stream {
+            ready!(stream.poll_response(cx, head))?;
+            metrics.received_upstream.add(head.len() as u64);
+            return Poll::Ready(Ok(()));
+        }
+        loop {
+            if !self.read_buf.is_empty() {
+                match head.parse_response(self.read_buf.bytes(), HEAD_BYTES_MAX) {
+                    Ok(Some(used)) => {
+                        self.read_buf.consume(used);
+                        return Poll::Ready(Ok(()));
+                    }
+                    Ok(None) if self.read_buf.is_full() && !self.read_buf.grow(HEAD_BYTES_MAX) => {
+                        return Poll::Ready(Err(HeadError::Malformed(MalformedHead::HeadTooLarge)));
+                    }
+                    Ok(None) => {}
+                    Err(malformed) => return Poll::Ready(Err(HeadError::Malformed(malformed))),
+                }
+            }
+            match ready!(self.read_buf.poll_fill_at_most(cx, buffers, &mut self.stream, HEAD_READ_BYTES_MAX))
+            {
+                Ok(n) if n > 0 => {
+                    metrics.received_upstream.add(n as u64);
+                    self.has_received = true;
+                }
+                Ok(_) | Err(_) if self.has_received => return Poll::Ready(Err(HeadError::Truncated)),
+                Ok(_) | Err(_) => return Poll::Ready(Err(HeadError::Stale)),
+            }
+        }
+    }
+
+    /// Returns the raw transport and its read-ahead bytes after a protocol switch. `None` for an HTTP/2 stream that is
+    /// not a tunnel.
+    pub(crate) fn into_stream(
+        self,
+        buffers: &ReadBufferPool,
+    ) -> Option<(UpstreamIo, Bytes, Option<UpstreamGuard>)> {
+        let UpstreamConn { stream, read_buf, active, .. } = self;
+        match &stream {
+            UpstreamIo::Http1(stream) => disable_user_timeout(stream.tcp()),
+            UpstreamIo::Http2(stream) if stream.is_tunnel() => {}
+            UpstreamIo::Http2(_) => return None,
+        }
+        Some((stream, read_buf.into_bytes(buffers), active))
+    }
+}
+
+impl BodyIo for UpstreamIo {
+    fn is_framed(&self) -> bool {
+        matches!(self, UpstreamIo::Http2(_))
+    }
+
+    fn plain_tcp(&self) -> Option<&TcpStream> {
+        match self {
+            UpstreamIo::Http1(stream) => stream.plain_tcp(),
+            UpstreamIo::Http2(_) => None,
+        }
+    }
+
+    fn poll_send_frame(
+        &mut self,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+        end: Option<&[u8]>,
+    ) -> Poll<io::Result<usize>> {
+        match self {
+            UpstreamIo::Http1(stream) => stream.poll_send_frame(cx, bytes, end),
+            UpstreamIo::Http2(stream) => stream.poll_send_frame(cx, bytes, end),
+        }
+    }
+
+    fn take_trailers(&mut self, out: &mut Vec<u8>) {
+        match self {
+            UpstreamIo::Http1(stream) => stream.take_trailers(out),
+            UpstreamIo::Http2(stream) => stream.take_trailers(out),
+        }
+    }
+}
+
+impl AsyncRead for UpstreamIo {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            UpstreamIo::Http1(stream) => Pin::new(stream).poll_read(cx, buffer),
+            UpstreamIo::Http2(stream) => Pin::new(&mut **stream).poll_read(cx, buffer),
+        }
+    }
+}
+
+impl AsyncWrite for UpstreamIo {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        match self.get_mut() {
+            UpstreamIo::Http1(stream) => Pin::new(stream).poll_write(cx, bytes),
+            UpstreamIo::Http2(stream) => Pin::new(&mut **stream).poll_write(cx, bytes),
+        }
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        match self.get_mut() {
+            UpstreamIo::Http1(stream) => Pin::new(stream).poll_write_vectored(cx, bytes),
+            UpstreamIo::Http2(stream) => Pin::new(&mut **stream).poll_write_vectored(cx, bytes),
+        }
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        matches!(self, UpstreamIo::Http1(_))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            UpstreamIo::Http1(stream) => Pin::new(stream).poll_flush(cx),
+            UpstreamIo::Http2(stream) => Pin::new(&mut **stream).poll_flush(cx),
+        }
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            UpstreamIo::Http1(stream) => Pin::new(stream).poll_shutdown(cx),
+            UpstreamIo::Http2(stream) => Pin::new(&mut **stream).poll_shutdown(cx),
+        }
+    }
+}
+
+/// Counts an upstream connection as active until it is dropped.
+pub(crate) struct UpstreamGuard(Rc<AppMetrics>);
+
+impl UpstreamGuard {
+    pub(crate) fn new(metrics: &Rc<AppMetrics>) -> UpstreamGuard {
+        metrics.upstream_active.inc();
+        UpstreamGuard(Rc::clone(metrics))
+    }
+}
+
+impl Drop for UpstreamGuard {
+    fn drop(&mut self) {
+        self.0.upstream_active.dec();
+    }
+}

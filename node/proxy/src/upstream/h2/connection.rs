@@ -1,0 +1,313 @@
+//! A multiplexed upstream HTTP/2 connection: its handle in the pool, and the task that performs its I/O.
+
+use std::{
+    cell::RefCell,
+    future::poll_fn,
+    io,
+    pin::Pin,
+    rc::Rc,
+    task::{Context, Poll, Waker},
+    time::Duration,
+};
+
+use flotilla_http::h2::{
+    client::{ClientStreams, STREAMS_MAX},
+    frame::{ACK, Frame, H2Error, SETTINGS},
+    window::GROWN_BYTES_MAX,
+};
+use h2::Reason;
+use tokio::{
+    io::AsyncWrite,
+    time::{Instant, timeout},
+};
+
+use super::ClientStreamIo;
+use crate::{
+    metrics::AppMetrics,
+    net::{body_io::poll_flush_frames, stream::Stream},
+    runtime::{buffers::ReadBufferPool, read_buf::ReadBuffer},
+    services::Services,
+    upstream::{conn::UpstreamGuard, conn_pool::PendingConnect},
+};
+
+/// How long to wait for an endpoint's first bytes when it is not known to support HTTP/2.
+const DETECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long request bodies may be blocked without any progress before the connection gets no more requests. A shorter
+/// pause may only mean that the endpoint is busy.
+const STALL_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long a connection gets no requests after the endpoint has refused a stream. gRPC servers count a stream until
+/// its handler has finished, which is later than its last frame.
+const REFUSED_BACKOFF: Duration = Duration::from_millis(50);
+/// How long an endpoint may take to read the last bytes and close its side of the connection.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How many bytes the receive windows of one connection may grow by. Further responses keep their initial window.
+const WINDOW_GROWTH_MAX: u64 = 16 * GROWN_BYTES_MAX;
+
+/// The pool's handle to an upstream HTTP/2 connection. Once it is dropped, the connection closes after its last request.
+pub(crate) struct ClientConn {
+    state: Rc<RefCell<SharedState>>,
+    /// Whether the connection has been used since [`ClientConn::is_idle`] was last called.
+    is_used: bool,
+    /// When the connection was last observed in use, in milliseconds.
+    last_used_at: u64,
+}
+
+/// State shared by the pool's handle, the requests and the connection task.
+pub(super) struct SharedState {
+    pub(super) streams: ClientStreams,
+    /// Whether the connection uses TLS.
+    pub(super) is_secure: bool,
+    /// Number of requests that are in flight or about to be sent.
+    active_requests: u32,
+    /// Number of request bodies that are blocked by backpressure from the endpoint.
+    blocked_bodies: usize,
+    /// Since when no blocked body has made progress; `None` if one just has, or if none is blocked.
+    stalled_since: Option<Instant>,
+    /// When the endpoint last refused a stream below its advertised stream limit.
+    refused_at: Option<Instant>,
+    /// Whether the endpoint speaks HTTP/2; `None` until that is known.
+    speaks_h2: Option<bool>,
+    /// The waker of the request that waits to learn whether the endpoint speaks HTTP/2.
+    detect_waker: Option<Waker>,
+}
+
+/// The task that drives an upstream HTTP/2 connection. Dropping it aborts all requests.
+struct ConnTask {
+    state: Rc<RefCell<SharedState>>,
+    io: Stream,
+    read_buf: ReadBuffer,
+    buffers: Rc<ReadBufferPool>,
+    /// Dropped once the endpoint has sent its SETTINGS, so that other requests stop waiting for the connection.
+    opening: Option<PendingConnect>,
+    /// Whether a write has failed. Reading continues, because the endpoint may have responded before that.
+    write_failed: bool,
+    _active: UpstreamGuard,
+}
+
+impl ClientConn {
+    /// Starts HTTP/2 on a connection to an endpoint, and spawns the connection task.
+    pub(crate) fn open(
+        services: &Services,
+        metrics: &Rc<AppMetrics>,
+        io: Stream,
+        opening: Option<PendingConnect>,
+    ) -> ClientConn {
+        let mut streams = ClientStreams::new(Rc::clone(&services.write_buffers), Rc::clone(&services.heads));
+        streams.mux.allow_growth(services.window_budget.reservation(WINDOW_GROWTH_MAX));
+        let state = Rc::new(RefCell::new(SharedState {
+            streams,
+            is_secure: matches!(io, Stream::Tls(_)),
+            active_requests: 0,
+            blocked_bodies: 0,
+            stalled_since: None,
+            refused_at: None,
+            speaks_h2: None,
+            detect_waker: None,
+        }));
+        let task = ConnTask {
+            state: Rc::clone(&state),
+            io,
+            read_buf: ReadBuffer::default(),
+            buffers: Rc::clone(&services.buffers),
+            opening,
+            write_failed: false,
+            _active: UpstreamGuard::new(metrics),
+        };
+        tokio::task::spawn_local(task.run());
+        ClientConn { state, is_used: true, last_used_at: 0 }
+    }
+
+    /// Waits briefly, and returns whether the endpoint has responded with HTTP/1. A silent endpoint is assumed to be slow.
+    pub(crate) async fn peer_is_http1(&self) -> bool {
+        let detected = poll_fn(|cx| {
+            let mut state = self.state.borrow_mut();
+            state.detect_waker = state.speaks_h2.is_none().then(|| cx.waker().clone());
+            state.speaks_h2.map_or(Poll::Pending, Poll::Ready)
+        });
+        timeout(DETECT_TIMEOUT, detected).await == Ok(false)
+    }
+
+    /// Whether the connection is neither full nor stalled. No task is woken when that changes.
+    pub(crate) fn has_capacity(&self) -> bool {
+        let SharedState { streams, active_requests, stalled_since, refused_at, speaks_h2, .. } =
+            &*self.state.borrow();
+        // Only one request is sent before the endpoint has advertised its stream limit.
+        let max = if speaks_h2.is_some() { streams.mux.peer_streams_max.min(STREAMS_MAX) } else { 1 };
+        // Further bodies would block together with the stalled ones (RFC 9113 §5.2.2).
+        let is_stalled =
+            streams.mux.is_backlogged() || stalled_since.is_some_and(|since| since.elapsed() > STALL_TIMEOUT);
+        *active_requests < max
+            && !is_stalled
+            && refused_at.is_none_or(|since| since.elapsed() > REFUSED_BACKOFF)
+    }
+
+    /// Creates the handle for a new request, even if the connection is full.
+    pub(crate) fn new_stream(&mut self) -> ClientStreamIo {
+        self.is_used = true;
+        self.state.borrow_mut().active_requests += 1;
+        ClientStreamIo::new(Rc::clone(&self.state))
+    }
+
+    /// Whether the connection accepts further requests.
+    pub(crate) fn is_open(&self) -> bool {
+        !self.state.borrow().streams.is_closing
+    }
+
+    /// Whether the connection has been unused for `timeout` milliseconds. Use is detected only when this is called.
+    pub(crate) fn is_idle(&mut self, now: u64, timeout: u64) -> bool {
+        if std::mem::take(&mut self.is_used) || self.state.borrow().active_requests > 0 {
+            self.last_used_at = now;
+        }
+        now.saturating_sub(self.last_used_at) >= timeout
+    }
+}
+
+impl Drop for ClientConn {
+    fn drop(&mut self) {
+        let mut state = self.state.borrow_mut();
+        state.streams.is_closing = true;
+        state.wake_if_finished();
+    }
+}
+
+impl SharedState {
+    /// Records that a request body has become blocked.
+    pub(super) fn on_body_blocked(&mut self) {
+        self.blocked_bodies += 1;
+        self.stalled_since.get_or_insert_with(Instant::now);
+    }
+
+    /// Records that a request body is no longer blocked. `made_progress` is true if some of it was sent, and false if
+    /// the request was dropped.
+    pub(super) fn on_body_unblocked(&mut self, made_progress: bool) {
+        self.blocked_bodies -= 1;
+        if made_progress || self.blocked_bodies == 0 {
+            self.stalled_since = None;
+        }
+    }
+
+    /// Records that a request has ended.
+    pub(super) fn release(&mut self) {
+        self.active_requests -= 1;
+        self.wake_if_finished();
+    }
+
+    fn is_finished(&self) -> bool {
+        self.streams.is_closing && self.active_requests == 0
+    }
+
+    fn wake_if_finished(&mut self) {
+        if self.is_finished() {
+            // The task may be blocked on a write that never completes.
+            self.streams.mux.end_poll(false);
+            self.streams.mux.wake();
+        }
+    }
+
+    /// Records whether the endpoint speaks HTTP/2, unless that is already known.
+    fn set_speaks_h2(&mut self, speaks_h2: bool) {
+        self.speaks_h2.get_or_insert(speaks_h2);
+        self.detect_waker.take().into_iter().for_each(Waker::wake);
+    }
+
+    /// Aborts all requests.
+    fn abort_streams(&mut self) {
+        // A server that closes without reading the whole preface resets the connection, which may destroy its HTTP/1
+        // response (RFC 9112 §9.6).
+        self.set_speaks_h2(false);
+        self.streams.is_closing = true;
+        self.streams.mux.abort_streams();
+    }
+}
+
+impl ConnTask {
+    async fn run(mut self) {
+        let reason = match poll_fn(|cx| self.poll(cx)).await {
+            Ok(reason) => reason,
+            Err(error) => return tracing::debug!(%error, "upstream HTTP/2 connection failed"),
+        };
+        if reason != Reason::NO_ERROR {
+            tracing::debug!(error = %reason, "upstream HTTP/2 connection failed");
+            // Unsent requests are retried on another connection, so they must never be written to this one.
+            if !self.state.borrow().streams.mux.unsent().is_empty() {
+                return;
+            }
+        }
+        self.state.borrow_mut().abort_streams();
+        self.state.borrow_mut().streams.mux.send_final_goaway(reason);
+        self.opening = None;
+        if !self.write_failed {
+            let _closed_or_timed_out = timeout(CLOSE_TIMEOUT, self.close()).await;
+        }
+    }
+
+    /// Reads and writes frames. Ready with the GOAWAY error code when this side closes the connection.
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Reason>> {
+        self.state.borrow_mut().streams.mux.begin_poll(cx);
+        while let Poll::Ready(n) = self.read_buf.poll_fill(cx, &self.buffers, &mut self.io)? {
+            if n == 0 {
+                return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
+            }
+            if let Err(H2Error::Connection(reason) | H2Error::Stream(_, reason)) = self.process_frames() {
+                return Poll::Ready(Ok(reason));
+            }
+        }
+        if self.state.borrow().speaks_h2.is_some() {
+            self.opening = None;
+        }
+        self.write(cx);
+        if self.state.borrow().is_finished() { Poll::Ready(Ok(Reason::NO_ERROR)) } else { Poll::Pending }
+    }
+
+    /// Processes all complete frames in the read buffer.
+    fn process_frames(&mut self) -> Result<(), H2Error> {
+        let mut state = self.state.borrow_mut();
+        // An HTTP/1 response parses as an oversized frame.
+        while let Some((frame, length)) = Frame::parse(self.read_buf.bytes())? {
+            state.streams.recv_frame(&frame)?;
+            if frame.kind == SETTINGS && !frame.has_flag(ACK) {
+                state.set_speaks_h2(true);
+            }
+            self.read_buf.consume(length);
+        }
+        if std::mem::take(&mut state.streams.hit_stream_limit) {
+            state.refused_at = Some(Instant::now());
+        }
+        Ok(())
+    }
+
+    fn write(&mut self, cx: &mut Context<'_>) {
+        if self.write_failed {
+            return;
+        }
+        let SharedState { streams, is_secure, .. } = &mut *self.state.borrow_mut();
+        let flushed = poll_flush_frames(&mut streams.mux, cx, &mut self.io);
+        streams.mux.end_poll(flushed.is_pending());
+        if let Poll::Ready(Err(_)) = flushed {
+            (self.write_failed, streams.is_closing) = (true, true);
+            if *is_secure {
+                // TLS does not report how much of a failed write was sent, so assume that all of it was.
+                streams.mux.mark_written(streams.mux.unsent().len());
+            }
+        }
+    }
+
+    /// Flushes the remaining output, and discards input until the endpoint closes too. If the socket were closed
+    /// earlier, a WINDOW_UPDATE from the endpoint would reset it and discard the end of an upload or a tunnel.
+    async fn close(&mut self) -> io::Result<()> {
+        poll_fn(|cx| poll_flush_frames(&mut self.state.borrow_mut().streams.mux, cx, &mut self.io)).await?;
+        poll_fn(|cx| Pin::new(&mut self.io).poll_shutdown(cx)).await?;
+        loop {
+            self.read_buf.consume(self.read_buf.bytes().len());
+            if poll_fn(|cx| self.read_buf.poll_fill(cx, &self.buffers, &mut self.io)).await? == 0 {
+                return Ok(());
+            }
+        }
+    }
+}
+
+impl Drop for ConnTask {
+    fn drop(&mut self) {
+        self.state.borrow_mut().abort_streams();
+    }
+}

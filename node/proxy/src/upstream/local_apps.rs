@@ -1,0 +1,130 @@
+//! What a worker keeps for each app across its generations: metrics, and the connections to its endpoints.
+
+use std::{
+    cell::RefCell,
+    collections::HashMap,
+    rc::{Rc, Weak},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+};
+
+use metrics::Counter;
+
+use crate::{
+    config::PoolConfig,
+    metrics::{AppMetrics, TargetMetrics},
+    runtime::sweep::SweepList,
+    services::Services,
+    tls::upstream::UpstreamTransport,
+    upstream::{
+        Endpoint,
+        conn_pool::{EndpointSettings, LocalEndpoint, LocalEndpoints},
+    },
+};
+
+/// Number of requests and sessions that have begun for each app, over all workers.
+#[derive(Default)]
+pub(crate) struct RequestCounts(Mutex<HashMap<Arc<str>, Arc<AtomicU64>>>);
+
+impl RequestCounts {
+    fn counter(&self, app: &Arc<str>) -> Arc<AtomicU64> {
+        Arc::clone(self.apps().entry(Arc::clone(app)).or_default())
+    }
+
+    /// Returns the counts of all apps that have had a client on this node, and removes those of deleted apps.
+    pub(crate) fn counts(&self, app_exists: impl Fn(&str) -> bool) -> Vec<(Arc<str>, u64)> {
+        let mut apps = self.apps();
+        apps.retain(|app, count| Arc::strong_count(count) > 1 || app_exists(app));
+        apps.iter().map(|(app, count)| (Arc::clone(app), count.load(Relaxed))).collect()
+    }
+
+    fn apps(&self) -> MutexGuard<'_, HashMap<Arc<str>, Arc<AtomicU64>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The data that this worker keeps for an app across generations.
+#[derive(Default)]
+struct LocalApp {
+    metrics: Weak<AppMetrics>,
+    endpoints: LocalEndpoints,
+}
+
+/// The apps that one worker has served.
+pub(crate) struct LocalApps {
+    apps: RefCell<HashMap<Arc<str>, LocalApp>>,
+    sweep_list: SweepList<Arc<str>>,
+    request_counts: Arc<RequestCounts>,
+}
+
+impl LocalApps {
+    pub(crate) fn new(request_counts: Arc<RequestCounts>) -> LocalApps {
+        LocalApps { apps: RefCell::default(), sweep_list: SweepList::default(), request_counts }
+    }
+
+    /// Closes connections that have been idle for too long, and removes apps that are no longer used.
+    pub(crate) async fn sweep(&self, services: &Services) {
+        self.sweep_list.sweep(|app| self.sweep_app(services.clock.now(), app)).await;
+    }
+
+    pub(crate) fn metrics(&self, services: &Services, app: &Arc<str>) -> Rc<AppMetrics> {
+        let mut apps = self.apps.borrow_mut();
+        let existing = self.app(&mut apps, app);
+        if let Some(metrics) = existing.metrics.upgrade() {
+            return metrics;
+        }
+        let request_count = Counter::from_arc(self.request_counts.counter(app));
+        let metrics = services.registry.add(AppMetrics::new(app, request_count));
+        existing.metrics = Rc::downgrade(&metrics);
+        metrics
+    }
+
+    fn app<'a>(&self, apps: &'a mut HashMap<Arc<str>, LocalApp>, app: &Arc<str>) -> &'a mut LocalApp {
+        apps.entry(Arc::clone(app)).or_insert_with_key(|app| {
+            self.sweep_list.push(Arc::clone(app));
+            LocalApp::default()
+        })
+    }
+
+    pub(crate) fn endpoint(
+        &self,
+        services: &Services,
+        app: &Arc<str>,
+        endpoint: &Endpoint,
+        config: &PoolConfig,
+        transport: Option<&Arc<UpstreamTransport>>,
+    ) -> Rc<LocalEndpoint> {
+        let settings = EndpointSettings::new(config, transport);
+        let metrics = self.metrics(services, app);
+        let mut apps = self.apps.borrow_mut();
+        let endpoints = &mut self.app(&mut apps, app).endpoints;
+        if let Some(existing) = endpoints.find(&endpoint.address, &settings) {
+            return existing;
+        }
+        let target_metrics = services.registry.add(TargetMetrics::new(app, &endpoint.target));
+        let local = Rc::new(LocalEndpoint::new(
+            endpoint.address.clone(),
+            settings,
+            metrics,
+            target_metrics,
+            Arc::clone(&endpoint.target),
+        ));
+        endpoints.add(&local);
+        local
+    }
+
+    /// Closes the app's upstream connections that have been idle for too long, and removes the app if it is no longer
+    /// used. Returns whether it is still in use.
+    fn sweep_app(&self, now: u64, app: &Arc<str>) -> bool {
+        let mut apps = self.apps.borrow_mut();
+        let Some(existing) = apps.get_mut(app) else { return false };
+        existing.endpoints.sweep(now);
+        let is_used = existing.metrics.strong_count() > 0 || !existing.endpoints.is_empty();
+        if !is_used {
+            apps.remove(app);
+        }
+        is_used
+    }
+}

@@ -1,0 +1,235 @@
+//! A pool of endpoints, and how one worker picks from it.
+
+use std::{cell::RefCell, rc::Rc, sync::Arc};
+
+use tokio_util::sync::DropGuard;
+
+use crate::{
+    config::{AppConfig, CheckKind, HashOn, MetricsDetail, PoolConfig},
+    services::Services,
+    tls::upstream::UpstreamTransport,
+    upstream::{
+        self, Endpoint, EndpointSet, Upstream,
+        balance::{Balance, Candidates, Strategies},
+        concurrency_limit::{ConcurrencyLimits, Permit, PoolLimits, Semaphore, WaitQueue, pick_spillover},
+        conn_pool::LocalEndpoint,
+        local_apps::LocalApps,
+    },
+};
+
+pub(crate) struct Pool {
+    pub(crate) name: Box<str>,
+    pub(crate) upstream: Arc<Upstream>,
+    pub(crate) config: Arc<PoolConfig>,
+    pub(crate) transport: Option<Arc<UpstreamTransport>>,
+}
+
+/// One worker's view of a pool: the published endpoints with the worker's own counters and load balancer.
+pub(crate) struct LocalPool {
+    upstream: Arc<Upstream>,
+    apps: Rc<LocalApps>,
+    pub(crate) app: Arc<str>,
+    pub(crate) config: Arc<PoolConfig>,
+    transport: Option<Arc<UpstreamTransport>>,
+    balance: Box<dyn Balance>,
+    /// Whether the strategy needs the response times of endpoints.
+    pub(crate) tracks_latency: bool,
+    /// Whether the app records request outcomes per target.
+    pub(crate) has_target_metrics: bool,
+    wants_key: bool,
+    limits: Option<EndpointLimits>,
+    view: RefCell<Rc<EndpointView>>,
+}
+
+/// Limits on concurrent requests and sessions per endpoint of a pool; 0 = no limit.
+struct EndpointLimits {
+    pool: Arc<PoolLimits>,
+    /// Concurrency at or above which other endpoints are preferred.
+    soft: usize,
+    hard: usize,
+}
+
+/// The reason why no endpoint was chosen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PickError {
+    NoEndpoint,
+    /// Every endpoint is at its concurrency limit.
+    AtCapacity,
+}
+
+/// A published set of endpoints, with this worker's state for each at the same index.
+pub(crate) struct EndpointView {
+    pub(crate) set: Arc<EndpointSet>,
+    pub(crate) endpoints: Vec<Rc<LocalEndpoint>>,
+    /// Requests and sessions in progress at each endpoint, across all workers; empty if they are not limited.
+    semaphores: Vec<Arc<Semaphore>>,
+}
+
+impl LocalPool {
+    pub(crate) fn new(
+        pool: &Pool,
+        config: &AppConfig,
+        concurrency_limits: Option<&ConcurrencyLimits>,
+        strategies: &Strategies,
+        apps: Rc<LocalApps>,
+    ) -> LocalPool {
+        let balance = strategies.get(&pool.config.balance.strategy);
+        let balance = balance.expect("the strategy was looked up when the generation was compiled");
+        let limits = &config.limits;
+        let bounds = concurrency_limits.filter(|_| limits.target_soft > 0 || limits.target_hard > 0);
+        LocalPool {
+            limits: bounds.map(|concurrency_limits| EndpointLimits {
+                pool: concurrency_limits.pool(&pool.name),
+                soft: limits.target_soft,
+                hard: limits.target_hard,
+            }),
+            upstream: Arc::clone(&pool.upstream),
+            apps,
+            app: Arc::clone(&config.app),
+            config: Arc::clone(&pool.config),
+            tracks_latency: balance.wants_latency(),
+            has_target_metrics: config.metrics >= MetricsDetail::Target,
+            wants_key: balance.wants_key(),
+            balance,
+            transport: pool.transport.clone(),
+            view: RefCell::new(Rc::new(EndpointView {
+                set: Arc::default(),
+                endpoints: Vec::new(),
+                semaphores: Vec::new(),
+            })),
+        }
+    }
+
+    /// Returns the current endpoints. A session keeps one view over all its attempts, so that its indexes stay valid.
+    pub(crate) fn view(&self, services: &Services) -> Rc<EndpointView> {
+        let set = self.upstream.set().load();
+        let mut view = self.view.borrow_mut();
+        if !Arc::ptr_eq(&view.set, &set) {
+            let local = |endpoint| {
+                self.apps.endpoint(services, &self.app, endpoint, &self.config, self.transport.as_ref())
+            };
+            let endpoints = set.endpoints.iter().map(local).collect();
+            let semaphores = match &self.limits {
+                None => Vec::new(),
+                Some(bounds) => set.endpoints.iter().map(|one| bounds.pool.semaphore(&one.address)).collect(),
+            };
+            *view = Rc::new(EndpointView { set: Arc::clone(&set), endpoints, semaphores });
+        }
+        Rc::clone(&view)
+    }
+
+    /// Returns the `Host` for a request without one: the host of the HTTP health check, or else the first target as
+    /// configured.
+    pub(crate) fn default_host(&self) -> &str {
+        let checked = match &self.config.check.kind {
+            CheckKind::Http { host, .. } => host.as_deref(),
+            CheckKind::None | CheckKind::Tcp | CheckKind::Udp { .. } | CheckKind::Grpc { .. } => None,
+        };
+        let target = || self.config.targets.first().map(|target| target.address.as_str());
+        let host = checked.or_else(target).unwrap_or_default();
+        // The port is a part of the host unless it is the default port of the scheme (RFC 9110 §7.2).
+        let host = host.strip_suffix(":80").unwrap_or(host);
+        // A Unix socket path or a service name is not a valid host.
+        if flotilla_http::head::is_host(host.as_bytes()) { host } else { "localhost" }
+    }
+
+    /// Returns the property to hash, if the strategy hashes.
+    pub(crate) fn hash_on(&self) -> Option<&HashOn> {
+        self.wants_key.then_some(&self.config.balance.hash_on)
+    }
+
+    /// Returns the queue of requests and sessions that wait for capacity in this pool.
+    pub(crate) fn wait_queue(&self) -> Option<&Arc<WaitQueue>> {
+        self.limits.as_ref().map(|bounds| &bounds.pool.queue)
+    }
+
+    /// Picks an endpoint that was not tried yet, and acquires a permit for it if concurrency is limited.
+    pub(crate) fn pick(
+        &self,
+        services: &Services,
+        view: &EndpointView,
+        key: Option<u64>,
+        tried: &[u32],
+    ) -> Result<(u32, Option<Permit>), PickError> {
+        let random = services.random();
+        let chosen = self.strategy_pick(services, view, key, tried, random).ok_or(PickError::NoEndpoint)?;
+        let Some(&EndpointLimits { soft, hard, .. }) = self.limits.as_ref() else {
+            return Ok((chosen, None));
+        };
+        let take = |endpoint: u32, max| {
+            let permit = view.semaphores[endpoint as usize].try_acquire(max)?;
+            Some((endpoint, Some(permit)))
+        };
+        let in_use = |endpoint: u32| view.semaphores[endpoint as usize].in_use();
+        let preferred_max = if soft == 0 || hard != 0 && soft > hard { hard } else { soft };
+        for max in [preferred_max, hard] {
+            if let Some(taken) = take(chosen, max) {
+                return Ok(taken);
+            }
+            let start = key.unwrap_or(random);
+            while let Some(other) = pick_spillover(&view.set.available, in_use, max, tried, start) {
+                // Another worker may have taken the last permit in the meantime.
+                if let Some(taken) = take(other, max) {
+                    return Ok(taken);
+                }
+            }
+        }
+        let reserve = view.set.reserve.iter().filter(|endpoint| !tried.contains(endpoint));
+        reserve.copied().find_map(|endpoint| take(endpoint, hard)).ok_or(PickError::AtCapacity)
+    }
+
+    /// Acquires a permit for this endpoint, if concurrency is limited.
+    pub(crate) fn acquire_permit(
+        &self,
+        view: &EndpointView,
+        endpoint: u32,
+    ) -> Result<Option<Permit>, PickError> {
+        let Some(bounds) = &self.limits else { return Ok(None) };
+        view.semaphores[endpoint as usize].try_acquire(bounds.hard).map(Some).ok_or(PickError::AtCapacity)
+    }
+
+    fn strategy_pick(
+        &self,
+        services: &Services,
+        view: &EndpointView,
+        key: Option<u64>,
+        tried: &[u32],
+        random: u64,
+    ) -> Option<u32> {
+        let now = services.clock.now();
+        let pending = |endpoint: usize| view.endpoints[endpoint].pending();
+        let latency = |endpoint: usize| view.endpoints[endpoint].latency(now);
+        let set = &*view.set;
+        let candidates = Candidates { set, pending: &pending, latency: &latency, key, tried, random };
+        self.balance.pick(&candidates).or_else(|| pick_reserve(set, tried, random))
+    }
+}
+
+/// Picks an untried reserve endpoint (a backup, or one in another zone). Used when no other endpoint is left.
+fn pick_reserve(set: &EndpointSet, tried: &[u32], random: u64) -> Option<u32> {
+    let (before, from) = set.reserve.split_at(upstream::scale_to(random, set.reserve.len()));
+    from.iter().chain(before).copied().find(|endpoint| !tried.contains(endpoint))
+}
+
+/// A pool whose targets are being resolved and health-checked. Generations of an app with the same settings share it.
+pub(crate) struct RunningPool {
+    pub(crate) app: Arc<str>,
+    pub(crate) name: String,
+    pub(crate) config: Arc<PoolConfig>,
+    pub(crate) transport: Option<Arc<UpstreamTransport>>,
+    pub(crate) upstream: Arc<Upstream>,
+    /// Stops the tasks once the last generation has released the pool.
+    pub(crate) _stop: DropGuard,
+}
+
+impl RunningPool {
+    /// Returns a worker's view of one of the endpoints.
+    pub(crate) fn endpoint(
+        &self,
+        services: &Services,
+        apps: &LocalApps,
+        endpoint: &Endpoint,
+    ) -> Rc<LocalEndpoint> {
+        apps.endpoint(services, &self.app, endpoint, &self.config, self.transport.as_ref())
+    }
+}
