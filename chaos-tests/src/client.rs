@@ -3,6 +3,7 @@
 use std::{io, net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
+use flotilla_node::proxy::upstream::one_shot;
 use http::{Request, StatusCode, header::HOST};
 use http_body_util::{BodyExt as _, Empty};
 use hyper::client::conn::http1;
@@ -28,22 +29,10 @@ pub async fn get_with_host(
 ) -> Result<(StatusCode, String), String> {
     let exchange = async {
         let stream = TcpStream::connect(address).await.map_err(|err| err.to_string())?;
-        let (mut sender, connection) =
-            http1::handshake(TokioIo::new(stream)).await.map_err(|err| err.to_string())?;
         let request = Request::get(path).header(HOST, host).body(Empty::<Bytes>::new()).unwrap();
-        let response = async {
-            let (head, body) = sender.send_request(request).await?.into_parts();
-            let body = body.collect().await?.to_bytes();
-            Ok((head.status, String::from_utf8_lossy(&body).into_owned()))
-        };
-        tokio::pin!(connection);
-        // The connection finishes first only if it fails, and then the next poll of the response returns the error.
-        tokio::pin!(response);
-        tokio::select! {
-            response = &mut response => response,
-            _ = &mut connection => response.await,
-        }
-        .map_err(|err: hyper::Error| err.to_string())
+        let (head, body) = one_shot::send(stream, request).await.map_err(|err| err.to_string())?.into_parts();
+        let body = body.read_to_end(usize::MAX).await.map_err(|err| err.to_string())?;
+        Ok((head.status, String::from_utf8_lossy(&body).into_owned()))
     };
     timeout(TIMEOUT, exchange).await.unwrap_or_else(|_| Err(format!("no response within {TIMEOUT:?}")))
 }

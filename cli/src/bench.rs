@@ -6,8 +6,9 @@
 mod address;
 mod exchange;
 mod histogram;
-mod load;
+pub mod load;
 mod report;
+mod stats;
 
 use std::{
     num::{NonZeroU32, NonZeroU64},
@@ -21,7 +22,8 @@ use tokio_util::sync::CancellationToken;
 use self::{
     address::{Address, Family},
     exchange::{Http, Protocol},
-    load::{Load, LoadStats},
+    load::{Load, Mode},
+    stats::LoadStats,
 };
 use crate::{
     exit::{Exit, Failure},
@@ -199,6 +201,7 @@ impl ConnectArgs {
     fn protocol(&self, size: Option<NonZeroU32>, is_identifying: bool) -> Protocol {
         match self.is_http() {
             true => Protocol::Http(Http {
+                checks_token: false,
                 host: self.address.authority(),
                 path: self.address.path.clone().unwrap_or_else(|| "/".to_owned()),
                 body_bytes: size.map_or(0, NonZeroU32::get),
@@ -210,6 +213,7 @@ impl ConnectArgs {
     /// Returns an unbounded load with one client; the subcommands override its limits.
     async fn base_load(&self, protocol: Protocol, globals: &GlobalArgs) -> Result<Load, Failure> {
         Ok(Load {
+            mode: Mode::Measure,
             addresses: self.address.resolve(self.family()).await?,
             protocol,
             connections: 1,
@@ -240,7 +244,7 @@ async fn run_and_report(
     globals: &GlobalArgs,
 ) -> Result<(Exit, LoadStats), Failure> {
     let stop = CancellationToken::new();
-    let running = load::run(load, stop.clone());
+    let running = LoadStats::measure(&load, &stop);
     tokio::pin!(running);
     // Both arms are pinned or cancel-safe: after the signal, the load keeps running until its clients see the cancellation.
     let (stats, is_interrupted): (LoadStats, bool) = tokio::select! {

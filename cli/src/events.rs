@@ -190,25 +190,27 @@ mod tests {
 
     #[test]
     fn batches_of_a_followed_table_have_the_same_columns() {
-        let first =
-            [event(1, "", "n1", "node n1 leads (term 1)"), event(2, "mail-relay", "", "version 1 accepted")];
-        let second = [event(3, "web", "n2", "node n2 gives generation 7 back")];
+        let first = [
+            event(1, "", "n1", "node n1 became the leader (term 1)"),
+            event(2, "mail-relay", "", "version 1 accepted"),
+        ];
+        let second = [event(3, "web", "n2", "node n2 is releasing generation 7")];
         let mut event_table = EventTable::new(Output::new(Format::Table, false, true, ColorChoice::Never));
         assert_eq!(
             event_table.render(&first, &TimeZone::UTC),
             "TIME                 APP         EVENT\n\
-             1970-01-01 00:00:01  -           node n1 leads (term 1)\n\
+             1970-01-01 00:00:01  -           node n1 became the leader (term 1)\n\
              1970-01-01 00:00:02  mail-relay  version 1 accepted\n"
         );
         assert_eq!(event_table.render(&[], &TimeZone::UTC), "");
         assert_eq!(
             event_table.render(&second, &TimeZone::UTC),
-            "1970-01-01 00:00:03  web         node n2 gives generation 7 back\n"
+            "1970-01-01 00:00:03  web         node n2 is releasing generation 7\n"
         );
         let mut wide = EventTable::new(Output::new(Format::Wide, false, false, ColorChoice::Never));
         assert_eq!(
             wide.render(&second, &TimeZone::UTC),
-            "3  1970-01-01 00:00:03  web  n2  node n2 gives generation 7 back\n"
+            "3  1970-01-01 00:00:03  web  n2  node n2 is releasing generation 7\n"
         );
     }
 }

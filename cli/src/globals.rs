@@ -124,7 +124,7 @@ fn normalize_addresses(addresses: &[String]) -> Vec<String> {
         .iter()
         .map(|address| address.trim())
         .filter(|address| !address.is_empty())
-        .map(with_default_port)
+        .map(normalize_address)
         .collect()
 }
 
@@ -231,16 +231,8 @@ impl GlobalArgs {
 }
 
 /// Normalizes a node address: adds the default gRPC port 7400 if it has no port, and strips `http://` and trailing slashes.
-pub(crate) fn with_default_port(address: &str) -> String {
-    let address = address.strip_prefix("http://").unwrap_or(address).trim_end_matches('/');
-    let has_port = address.rsplit_once(':').is_some_and(|(host, port)| {
-        port.parse::<u16>().is_ok() && (!host.contains(':') || host.ends_with(']'))
-    });
-    match (has_port, address.contains(':') && !address.ends_with(']')) {
-        (true, _) => address.to_owned(),
-        (false, true) => format!("[{address}]:7400"),
-        (false, false) => format!("{address}:7400"),
-    }
+pub(crate) fn normalize_address(address: &str) -> String {
+    flotilla_api::with_default_port(address.strip_prefix("http://").unwrap_or(address).trim_end_matches('/'))
 }
 
 /// Runs a subcommand, then renews the user's certificate if that is due. The future is boxed so that the runtime is
@@ -293,7 +285,7 @@ mod tests {
             ("[::1]:9", "[::1]:9"),
             ("http://n1.example:7400/", "n1.example:7400"),
         ] {
-            assert_eq!(with_default_port(input), expected);
+            assert_eq!(normalize_address(input), expected);
         }
     }
 }

@@ -19,6 +19,9 @@ mod regions;
 mod spec_file;
 
 // The commands.
+#[doc(hidden)]
+pub use bench::load;
+
 mod app;
 mod audit;
 mod balancer;

@@ -159,7 +159,7 @@ pub(crate) fn run_preflight(args: &crate::check::Args, globals: &GlobalArgs) -> 
                 .join
                 .addresses
                 .iter()
-                .map(|member| check_reachable(&crate::globals::with_default_port(member)))
+                .map(|member| check_reachable(&crate::globals::normalize_address(member)))
                 .collect();
             sections.push(Section { name: "members to join".to_owned(), checks });
         }

@@ -70,7 +70,7 @@ async fn each_api_error_has_its_exit_code_and_is_printed_with_its_hint() {
     for (status, code) in [
         (api_error(Code::InvalidArgument, "E0100", "bad spec"), 2),
         (api_error(Code::NotFound, "E0301", "there is no app `web`"), 6),
-        (api_error(Code::Aborted, "E0302", "app `web` is at version 14, not 12"), 5),
+        (api_error(Code::Aborted, "E0302", "version conflict: app `web` is at version 14, expected 12"), 5),
         (api_error(Code::FailedPrecondition, "E0201", "port 8080 is taken"), 1),
         (api_error(Code::AlreadyExists, "E0503", "the name is taken"), 1),
     ] {
@@ -283,8 +283,10 @@ fn events(index: u64, messages: &[&str], forgotten: bool) -> EventsReply {
 
 #[tokio::test]
 async fn events_are_printed_as_json_with_a_notice_about_discarded_ones() {
-    let script =
-        Script { events: queue([vec![Ok(events(5, &["generation 5 serves"], true))]]), ..Script::default() };
+    let script = Script {
+        events: queue([vec![Ok(events(5, &["generation 5 is serving"], true))]]),
+        ..Script::default()
+    };
     let fleet = FakeFleet::start(script).await;
     let output = run(&[&fleet], &["rollout", "events", "web", "--since", "1h", "-o", "json"]).await;
     assert_eq!(output.code, Some(0), "{}", output.stderr);
@@ -294,7 +296,7 @@ async fn events_are_printed_as_json_with_a_notice_about_discarded_ones() {
         "time": "2025-06-01T12:00:00.123Z",
         "app": "web",
         "node": null,
-        "message": "generation 5 serves",
+        "message": "generation 5 is serving",
     });
     assert_eq!(document["kind"], "EventList");
     assert_eq!(document["items"], serde_json::json!([event]));
@@ -309,21 +311,21 @@ async fn events_are_printed_as_json_with_a_notice_about_discarded_ones() {
 async fn following_events_resumes_on_another_node_after_the_last_index() {
     let first = FakeFleet::start(Script {
         events: queue([vec![
-            Ok(events(5, &["version 1 accepted", "generation 5 serves"], false)),
+            Ok(events(5, &["version 1 accepted", "generation 5 is serving"], false)),
             Err(Status::unknown("h2 protocol error: broken")),
         ]]),
         ..Script::default()
     })
     .await;
     let second = FakeFleet::start(Script {
-        events: queue([vec![Ok(events(9, &["node n2 leads (term 2)"], false))]]),
+        events: queue([vec![Ok(events(9, &["node n2 became the leader (term 2)"], false))]]),
         ..Script::default()
     })
     .await;
     let mut child =
         flotilla(&[&first, &second], &["events", "-f", "--since", "1h", "-o", "json"]).spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-    for expected in ["version 1 accepted", "generation 5 serves", "node n2 leads (term 2)"] {
+    for expected in ["version 1 accepted", "generation 5 is serving", "node n2 became the leader (term 2)"] {
         let event: Value = serde_json::from_str(&lines.next_line().await.unwrap().unwrap()).unwrap();
         assert_eq!((event["kind"].as_str(), event["message"].as_str()), (Some("Event"), Some(expected)));
     }

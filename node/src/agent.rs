@@ -30,7 +30,6 @@ use crate::{
     certificates,
     cluster::observed::{GenerationReport, Generations, Readiness},
     config::Config,
-    failpoints::{self, Failpoint},
     security::{self, DecryptedSecrets, teams},
     telemetry::metrics,
 };
@@ -572,7 +571,8 @@ impl Agent {
         let (proxy, trust) = (self.proxy.clone(), self.applied_fleet.trust.clone());
         let time_limit = if spec.filter.is_empty() { COMPILE_TIMEOUT } else { COMPILE_FILTERS_TIMEOUT };
         let compiling = tokio::task::spawn_blocking(move || {
-            failpoints::trigger(Failpoint::Compile, &spec.labels, &|| {});
+            #[cfg(feature = "test-hooks")]
+            crate::failpoints::trigger(crate::failpoints::Failpoint::Compile, &spec.labels, &|| {});
             trust.iter().try_for_each(|trust| security::check_app_keys(trust, &config))?;
             proxy.compile(config).map_err(|err| err.to_string())
         });
@@ -607,7 +607,8 @@ impl Agent {
     /// Starts the bake timer of an activating generation. It has survived once it has served for `rollout.min_healthy`.
     fn start_bake(&mut self, fleet: &Fleet, key: &GenerationKey) {
         let Some(generation) = fleet.generations.get(key) else { return };
-        failpoints::trigger(Failpoint::Serve, &generation.spec.labels, &|| {
+        #[cfg(feature = "test-hooks")]
+        crate::failpoints::trigger(crate::failpoints::Failpoint::Serve, &generation.spec.labels, &|| {
             self.proxy.stall_worker(0, Duration::from_secs(3600));
         });
         if self.crash_journal.is_activating(key) {

@@ -13,6 +13,7 @@ pub(crate) mod root {
 
     #[doc(hidden)]
     #[deprecated(since = "0.3.0", note = "renamed to `failpoints`")]
+    #[cfg(feature = "test-hooks")]
     pub use crate::failpoints as faults;
 
     #[doc(hidden)]
@@ -28,6 +29,7 @@ pub(crate) mod root {
     pub type Facts = crate::HostInfo;
 }
 
+#[cfg(feature = "test-hooks")]
 pub(crate) mod failpoints {
     #[doc(hidden)]
     #[deprecated(since = "0.3.0", note = "renamed to `Failpoint`")]

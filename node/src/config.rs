@@ -9,6 +9,7 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
+use flotilla_api::with_default_port;
 use flotilla_proxy::{ProxyConfig, config::Http2Limits};
 use flotilla_raft_store::{Availability, Member, types::Timings};
 use flotilla_spec::{Diagnostic, decode_text};
@@ -25,9 +26,6 @@ use log_filter::log_filter;
 pub use metrics::MetricsSection;
 pub use otlp::{OtlpConfig, OtlpProtocol, OtlpSection};
 pub use regions::{OtherRegion, RegionSection};
-
-/// Default port on which a node listens for other nodes and the CLI.
-const CLUSTER_PORT: u16 = 7400;
 
 /// The content of `node.toml`. Every field is optional, so that flags and environment can fill in what the file
 /// leaves out.
@@ -583,14 +581,6 @@ fn resolve_host(host_port: &str) -> String {
         Some(address) => address.ip().to_string(),
         None => host_port.rsplit_once(':').map_or(host_port, |(host, _)| host).to_owned(),
     }
-}
-
-/// Appends the default cluster port to an address that has no port.
-fn with_default_port(address: &str) -> String {
-    if let Ok(ip) = address.trim_matches(['[', ']']).parse::<IpAddr>() {
-        return SocketAddr::new(ip, CLUSTER_PORT).to_string();
-    }
-    if address.contains(':') { address.to_owned() } else { format!("{address}:{CLUSTER_PORT}") }
 }
 
 /// Reads `host:port`, or `:port` for every address of the node.

@@ -343,29 +343,13 @@ pub(crate) fn help_of(status: &Status) -> String {
 
 /// Decodes percent-encoded text. Invalid escape sequences are left unchanged.
 pub(crate) fn percent_decode(text: &str) -> String {
-    let mut decoded = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((&first, after)) = rest.split_first() {
-        let digits = after.get(..2).and_then(|digits| std::str::from_utf8(digits).ok());
-        let byte = digits.filter(|_| first == b'%').and_then(|digits| u8::from_str_radix(digits, 16).ok());
-        decoded.push(byte.unwrap_or(first));
-        rest = if byte.is_some() { &after[2..] } else { after };
-    }
-    String::from_utf8_lossy(&decoded).into_owned()
+    percent_encoding::percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
 /// Percent-encodes (RFC 3986 §2.1) `%` and every byte that is not printable ASCII.
 fn percent_encode(text: &str) -> String {
-    let mut encoded = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        match byte {
-            b'%' | 0..=0x1f | 0x7f..=0xff => {
-                write!(encoded, "%{byte:02X}").expect("writing to a String cannot fail")
-            }
-            _ => encoded.push(char::from(byte)),
-        }
-    }
-    encoded
+    const ESCAPED: &percent_encoding::AsciiSet = &percent_encoding::CONTROLS.add(b'%');
+    percent_encoding::utf8_percent_encode(text, ESCAPED).to_string()
 }
 
 /// Unwraps a field that the message must have.

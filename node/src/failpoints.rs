@@ -1,5 +1,5 @@
-//! Failpoints with which a test binary can inject faults into a generation. They do nothing unless a hook is installed,
-//! and no released binary installs one.
+//! Failpoints with which a test binary can inject faults into a generation. They exist only with the feature
+//! `test-hooks`, and do nothing unless a hook is installed.
 
 use std::{collections::BTreeMap, sync::OnceLock};
 

@@ -35,6 +35,7 @@ mod standalone;
 
 // For tests.
 #[doc(hidden)]
+#[cfg(feature = "test-hooks")]
 pub mod failpoints;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;

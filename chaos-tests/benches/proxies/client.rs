@@ -1,4 +1,7 @@
 //! Load-generating clients: closed-loop, or open-loop with latency measured from each request's scheduled start.
+//!
+//! These do not use the generator of `flotilla bench`. They share two cores with the proxy, so they use neither a runtime
+//! nor an HTTP library, and discard bodies in the kernel.
 
 use std::{
     collections::VecDeque,

@@ -2,9 +2,8 @@
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 
+use flotilla_cli::load::{ErrorClass, Exchange};
 use hdrhistogram::Histogram;
-
-use super::exchange::Failure;
 
 /// How one operation ended. The first error determines the outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,17 +24,31 @@ pub enum Outcome {
     Other,
 }
 
+impl From<ErrorClass> for Outcome {
+    fn from(class: ErrorClass) -> Self {
+        match class {
+            ErrorClass::Refused => Self::Refused,
+            ErrorClass::Reset => Self::Reset,
+            ErrorClass::Timeout => Self::Timeout,
+            ErrorClass::Truncated => Self::Eof,
+            ErrorClass::BadStatus => Self::BadStatus,
+            ErrorClass::Mismatch => Self::Mismatch,
+            ErrorClass::Other => Self::Other,
+        }
+    }
+}
+
 /// Number of failures that the report shows in detail. Further ones are only counted.
 const DETAILS_MAX: usize = 10;
 
-/// The statistics of one client, or of all clients after merging.
+/// The statistics of a load.
 #[derive(Debug)]
 pub(super) struct LoadStats {
     outcomes: BTreeMap<Outcome, u64>,
-    /// Latencies in microseconds. The precision is only 1 %, because each of thousands of clients has a histogram.
+    /// Latencies in microseconds, with a precision of 1 %.
     latency: Histogram<u64>,
     responses_by_origin: BTreeMap<String, u64>,
-    details: Vec<(Duration, Failure)>,
+    details: Vec<(Duration, String)>,
     pub(super) reconnects: u64,
 }
 
@@ -52,15 +65,11 @@ impl Default for LoadStats {
 }
 
 impl LoadStats {
-    /// Records one operation. `result` holds the name of the origin that responded, if known, or the failure.
-    pub(super) fn record(
-        &mut self,
-        at: Duration,
-        latency: Duration,
-        result: Result<Option<String>, Failure>,
-    ) {
-        let outcome = match result {
-            Ok(origin) => {
+    /// Records an operation that ended `at` after the start.
+    pub(super) fn record(&mut self, at: Duration, exchange: Exchange) {
+        self.reconnects += u64::from(exchange.has_reconnected);
+        let outcome = match exchange.result {
+            Ok((latency, origin)) => {
                 let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
                 self.latency.record(micros).expect("the histogram resizes automatically");
                 if let Some(name) = origin {
@@ -68,10 +77,10 @@ impl LoadStats {
                 }
                 Outcome::Ok
             }
-            Err(failure) => {
-                let outcome = failure.outcome;
+            Err(error) => {
+                let outcome = Outcome::from(error.class);
                 if self.details.len() < DETAILS_MAX {
-                    self.details.push((at, failure));
+                    self.details.push((at, format!("{outcome:?} at {}: {}", exchange.address, error.detail)));
                 }
                 outcome
             }
@@ -79,21 +88,7 @@ impl LoadStats {
         *self.outcomes.entry(outcome).or_default() += 1;
     }
 
-    pub(super) fn merge(&mut self, other: Self) {
-        for (outcome, count) in other.outcomes {
-            *self.outcomes.entry(outcome).or_default() += count;
-        }
-        for (name, count) in other.responses_by_origin {
-            *self.responses_by_origin.entry(name).or_default() += count;
-        }
-        self.latency.add(&other.latency).expect("the histogram resizes automatically");
-        self.details.extend(other.details);
-        self.reconnects += other.reconnects;
-    }
-
-    pub(super) fn into_report(mut self, elapsed: Duration) -> Report {
-        self.details.sort_by_key(|(at, _)| *at);
-        self.details.truncate(DETAILS_MAX);
+    pub(super) fn into_report(self, elapsed: Duration) -> Report {
         Report { elapsed, stats: self }
     }
 }

@@ -15,7 +15,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 11] = [
     ("flotilla-api", &[]),
     ("flotilla-filter", &[]),
     ("flotilla-http", &[]),
-    ("flotilla-proxy", &["flotilla-filter", "flotilla-http"]),
+    ("flotilla-proxy", &["flotilla-filter", "flotilla-http", "flotilla-spec"]),
     ("flotilla-raft-store", &["flotilla-spec"]),
     ("flotilla-node", &["flotilla-spec", "flotilla-api", "flotilla-proxy", "flotilla-raft-store"]),
     ("flotilla-cli", &["flotilla-spec", "flotilla-api", "flotilla-node"]),
@@ -52,13 +52,14 @@ fn imports() -> BTreeMap<String, BTreeSet<String>> {
     let is_panic_guard =
         |import: &&serde_json::Value| import["kind"] == "dev" && import["name"] == "flotilla-panics";
     let imports = |package: &serde_json::Value| {
+        let is_other = |other: &String| *other != name(package);
         package["dependencies"]
             .as_array()
             .unwrap()
             .iter()
             .filter(|import| !is_panic_guard(import))
             .map(name)
-            .filter(|name| ours.contains(name))
+            .filter(|name| ours.contains(name) && is_other(name))
             .collect()
     };
     packages.iter().map(|package| (name(package), imports(package))).collect()

@@ -86,7 +86,7 @@ async fn every_node_lists_events_and_the_stream_continues_after_the_leader_dies(
     stream.wait_for("another node is the leader", leads).await;
 
     fleet.apply(&spec::app("web", "9000", &[new.address()], "")).await.assert_exit(0);
-    let wave = |message: &str| message.contains(" takes 100 % on ");
+    let wave = |message: &str| message.contains(" receives 100 % of the traffic on ");
     stream.wait_for("the new generation takes traffic", wave).await;
     stream.wait_for("the app serves", |message| message.ends_with(" serves")).await;
 
@@ -98,7 +98,9 @@ async fn every_node_lists_events_and_the_stream_continues_after_the_leader_dies(
         eventually(&format!("node {node} lists both rollouts"), SOON, async || {
             let messages = list_events(&fleet, node, &["rollout", "events", "web"]).await?;
             let has = |what: &str| messages.iter().any(|message| message.contains(what));
-            let all = ["version 1 accepted", "version 2 accepted", " takes 100 % on "].into_iter().all(has);
+            let all = ["version 1 accepted", "version 2 accepted", " receives 100 % of the traffic on "]
+                .into_iter()
+                .all(has);
             // The gate's observation: there was no traffic.
             let all = all && has("no requests received");
             if all && messages.iter().filter(|message| message.ends_with(" serves")).count() == 2 {

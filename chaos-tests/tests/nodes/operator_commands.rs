@@ -82,7 +82,7 @@ async fn a_drained_target_gets_no_new_connections_on_any_node_until_it_is_undrai
     );
     let described = fleet.cli(["app", "describe", "web"]).await.assert_exit(0).assert_contains("is drained");
     assert!(described.stdout.contains("version     1\n"), "a drain creates no new version: {described}");
-    fleet.cli(["events"]).await.assert_exit(0).assert_contains("drained by hand");
+    fleet.cli(["events"]).await.assert_exit(0).assert_contains("manually drained");
     fleet.cli(["target", "drain", "web", "10.9.9.9"]).await.assert_exit(6).assert_contains("E0311");
     let last = green.address().to_string();
     fleet

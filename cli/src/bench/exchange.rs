@@ -1,6 +1,10 @@
 //! A client connection and a single exchange on it: an echoed payload or an HTTP request.
 
-use std::{io, net::SocketAddr, pin::pin};
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+    pin::pin,
+};
 
 use http_body_util::{BodyExt as _, Full};
 use hyper::{
@@ -12,12 +16,12 @@ use hyper::{
 use hyper_util::rt::TokioIo;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
-    net::TcpStream,
+    net::{TcpSocket, TcpStream},
     task::JoinSet,
 };
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Protocol {
+pub enum Protocol {
     /// Sends bytes that the target echoes. With a payload of 0 bytes, only requests the target's name.
     Echo {
         payload_bytes: u32,
@@ -27,32 +31,36 @@ pub(super) enum Protocol {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Http {
-    pub(super) host: String,
-    pub(super) path: String,
+pub struct Http {
+    pub host: String,
+    pub path: String,
     /// Size of the body of each POST request; 0 = GET requests without one.
-    pub(super) body_bytes: u32,
+    pub body_bytes: u32,
+    /// Whether to send the number of the exchange in `x-token`, and to require a 2xx response that returns it.
+    pub checks_token: bool,
 }
 
 /// What kind of failure ended an exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum ErrorClass {
+pub enum ErrorClass {
     Refused,
     Reset,
     Timeout,
     /// The connection closed before the response was complete.
     Truncated,
     BadStatus,
-    /// The echoed bytes differ from those that were sent.
+    /// The response belongs to another exchange, or is not HTTP.
     Mismatch,
     Other,
 }
 
 /// The failure of one exchange.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct ExchangeError {
-    pub(super) class: ErrorClass,
-    pub(super) detail: String,
+pub struct ExchangeError {
+    pub class: ErrorClass,
+    pub detail: String,
+    /// Whether the server had closed the connection before any part of the request was sent.
+    pub(super) is_unsent: bool,
 }
 
 pub(super) enum Connection {
@@ -66,9 +74,14 @@ const WHOAMI_LINE: &str = "whoami\n";
 const NAME_BYTES_MAX: u64 = 256;
 
 impl Connection {
-    /// Connects to the first address that accepts the connection.
-    pub(super) async fn open(addresses: &[SocketAddr], protocol: &Protocol) -> Result<Self, ExchangeError> {
-        let stream = connect(addresses).await.map_err(|error| ExchangeError::io("connect", &error))?;
+    /// Connects to the first address that accepts the connection. `source` is the local address for loopback targets.
+    pub(super) async fn open(
+        addresses: &[SocketAddr],
+        source: Option<IpAddr>,
+        protocol: &Protocol,
+    ) -> Result<Self, ExchangeError> {
+        let stream =
+            connect(addresses, source).await.map_err(|error| ExchangeError::io("connect", &error))?;
         match protocol {
             Protocol::Echo { payload_bytes, is_identifying } => Ok(Self::Echo {
                 stream: BufReader::new(stream),
@@ -122,10 +135,10 @@ impl Connection {
     }
 }
 
-async fn connect(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
+async fn connect(addresses: &[SocketAddr], source: Option<IpAddr>) -> io::Result<TcpStream> {
     let mut last = io::Error::other("no address");
     for address in addresses {
-        match TcpStream::connect(address).await {
+        match connect_from(source, *address).await {
             Ok(stream) => {
                 stream.set_nodelay(true)?;
                 return Ok(stream);
@@ -136,6 +149,18 @@ async fn connect(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
     Err(last)
 }
 
+async fn connect_from(source: Option<IpAddr>, address: SocketAddr) -> io::Result<TcpStream> {
+    let Some(source) = source.filter(|_| address.is_ipv4() && address.ip().is_loopback()) else {
+        return TcpStream::connect(address).await;
+    };
+    let socket = TcpSocket::new_v4()?;
+    // Defer choosing the port until connect, when the destination is known and many more ports are usable.
+    #[cfg(target_os = "linux")]
+    nix::sys::socket::setsockopt(&socket, nix::sys::socket::sockopt::IpBindAddressNoPort, &true)?;
+    socket.bind((source, 0).into())?;
+    socket.connect(address).await
+}
+
 /// Requests the target's name. Returns `None` if the target just echoes the `whoami` line.
 async fn identify(stream: &mut BufReader<TcpStream>) -> Result<Option<String>, ExchangeError> {
     let whoami_error = |error: io::Error| ExchangeError::io("whoami", &error);
@@ -144,7 +169,7 @@ async fn identify(stream: &mut BufReader<TcpStream>) -> Result<Option<String>, E
     stream.take(NAME_BYTES_MAX).read_until(b'\n', &mut line).await.map_err(whoami_error)?;
     if !line.ends_with(b"\n") {
         let detail = format!("whoami: received {} bytes without a line break", line.len());
-        return Err(ExchangeError { class: ErrorClass::Truncated, detail });
+        return Err(ExchangeError::new(ErrorClass::Truncated, detail));
     }
     let name = String::from_utf8_lossy(&line);
     let name = name.trim();
@@ -168,11 +193,11 @@ async fn echo(stream: &mut BufReader<TcpStream>, payload: &[u8]) -> Result<(), E
                 reader.read(&mut chunk[..want]).await.map_err(|error| ExchangeError::io("read", &error))?;
             if count == 0 {
                 let detail = format!("{received} of {} bytes came back", payload.len());
-                return Err(ExchangeError { class: ErrorClass::Truncated, detail });
+                return Err(ExchangeError::new(ErrorClass::Truncated, detail));
             }
             if chunk[..count] != payload[received..received + count] {
                 let detail = format!("echo differs from the payload at or after byte {received}");
-                return Err(ExchangeError { class: ErrorClass::Mismatch, detail });
+                return Err(ExchangeError::new(ErrorClass::Mismatch, detail));
             }
             received += count;
         }
@@ -198,24 +223,39 @@ async fn request(
 ) -> Result<Option<String>, ExchangeError> {
     let body = if http.body_bytes == 0 { Vec::new() } else { payload(seed, http.body_bytes) };
     let method = if body.is_empty() { Method::GET } else { Method::POST };
-    let request = Request::builder()
+    let request =
+        if http.checks_token { Request::builder().header("x-token", seed) } else { Request::builder() };
+    let request = request
         .method(method)
         .uri(&http.path)
         .header(HOST, &http.host)
         .body(Full::new(Bytes::from(body)))
-        .map_err(|error| ExchangeError { class: ErrorClass::Other, detail: format!("request: {error}") })?;
-    let response =
-        sender.send_request(request).await.map_err(|error| ExchangeError::hyper("request", &error))?;
+        .map_err(|error| ExchangeError::new(ErrorClass::Other, format!("request: {error}")))?;
+    let response = sender.try_send_request(request).await.map_err(|mut error| ExchangeError {
+        is_unsent: error.take_message().is_some(),
+        ..ExchangeError::hyper("request", &error.into_error())
+    })?;
     let (head, mut body) = response.into_parts();
     // Read the whole body, because a truncated body is also a failure.
+    let mut start = None;
     while let Some(frame) = body.frame().await {
-        drop(frame.map_err(|error| ExchangeError::hyper("response", &error))?);
+        let frame = frame.map_err(|error| ExchangeError::hyper("response", &error))?;
+        start = start.or(frame.into_data().ok());
+    }
+    if http.checks_token && !head.status.is_success() {
+        let start = start.unwrap_or_default();
+        let text = String::from_utf8_lossy(&start[..start.len().min(200)]);
+        return Err(ExchangeError::new(ErrorClass::BadStatus, format!("{}: {text}", head.status)));
     }
     if !(200..400).contains(&head.status.as_u16()) {
-        return Err(ExchangeError {
-            class: ErrorClass::BadStatus,
-            detail: format!("status {}", head.status),
-        });
+        return Err(ExchangeError::new(ErrorClass::BadStatus, format!("status {}", head.status)));
+    }
+    let token = head.headers.get("x-token");
+    if http.checks_token && token != Some(&seed.into()) {
+        return Err(ExchangeError::new(
+            ErrorClass::Mismatch,
+            format!("the response to request {seed} has x-token {token:?}"),
+        ));
     }
     let name = head.headers.get("x-target").or_else(|| head.headers.get("x-served-by"));
     Ok(name.and_then(|name| name.to_str().ok()).map(str::to_owned))
@@ -239,14 +279,15 @@ fn payload(seed: u64, bytes: u32) -> Vec<u8> {
 
 impl ExchangeError {
     pub(super) fn timeout(after: std::time::Duration) -> Self {
-        Self {
-            class: ErrorClass::Timeout,
-            detail: format!("no response within {}", humantime::format_duration(after)),
-        }
+        Self::new(ErrorClass::Timeout, format!("no response within {}", humantime::format_duration(after)))
+    }
+
+    fn new(class: ErrorClass, detail: String) -> Self {
+        Self { class, detail, is_unsent: false }
     }
 
     fn io(operation: &str, error: &io::Error) -> Self {
-        Self { class: class_of(error), detail: format!("{operation}: {error}") }
+        Self::new(class_of(error), format!("{operation}: {error}"))
     }
 
     fn hyper(operation: &str, error: &hyper::Error) -> Self {
@@ -256,9 +297,10 @@ impl ExchangeError {
             None if error.is_incomplete_message() || error.is_canceled() || error.is_closed() => {
                 ErrorClass::Truncated
             }
+            None if error.is_parse() => ErrorClass::Mismatch,
             None => ErrorClass::Other,
         };
-        Self { class, detail: format!("{operation}: {error}") }
+        Self::new(class, format!("{operation}: {error}"))
     }
 }
 

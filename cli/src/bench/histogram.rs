@@ -19,10 +19,6 @@ impl Histogram {
         self.0.record(micros).expect("the histogram resizes automatically");
     }
 
-    pub(super) fn merge(&mut self, other: &Self) {
-        self.0.add(&other.0).expect("the histogram resizes automatically");
-    }
-
     pub(super) fn count(&self) -> u64 {
         self.0.len()
     }
@@ -47,17 +43,12 @@ mod tests {
 
     #[test]
     fn percentiles_of_a_hundred_samples_match_the_samples() {
-        let (mut odd, mut even) = (Histogram::default(), Histogram::default());
-        for millis in 1..=100 {
-            let half = if millis % 2 == 0 { &mut even } else { &mut odd };
-            half.record(Duration::from_millis(millis));
-        }
-        odd.merge(&even);
-        odd.merge(&Histogram::default());
-        assert_eq!((odd.count(), odd.min()), (100, Duration::from_millis(1)));
+        let mut histogram = Histogram::default();
+        (1..=100).for_each(|millis| histogram.record(Duration::from_millis(millis)));
+        assert_eq!((histogram.count(), histogram.min()), (100, Duration::from_millis(1)));
         for percent in [50, 90, 99, 100] {
             let exact = Duration::from_millis(percent.into());
-            let reported = odd.percentile(percent);
+            let reported = histogram.percentile(percent);
             assert!(reported >= exact && reported <= exact.mul_f64(1.001), "p{percent}: {reported:?}");
         }
         assert_eq!(Histogram::default().percentile(50), Duration::ZERO);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::{histogram::Histogram, load::LoadStats};
+use super::{histogram::Histogram, stats::LoadStats};
 use crate::{
     output::Style,
     table::{self, TableCell, number, text},

@@ -8,7 +8,7 @@ use serde_json::json;
 use crate::{
     client::{Client, cluster},
     exit::{Exit, Failure},
-    globals::{GlobalArgs, with_default_port},
+    globals::{GlobalArgs, normalize_address},
 };
 
 /// How long the invitation for the joining node is valid.
@@ -29,7 +29,7 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let request =
-        JoinRequest { addresses: args.members.iter().map(|member| with_default_port(member)).collect() };
+        JoinRequest { addresses: args.members.iter().map(|member| normalize_address(member)).collect() };
     invite(globals, &request.addresses).await;
     let reply = Client::for_joining_node(globals.addresses())
         .call_first_node(globals.request_timeout(), async |channel| {

@@ -38,7 +38,7 @@ pub(super) async fn form_cluster(layout: &Layout) -> Result<ClusterStatusReply, 
             match client.call_first_node(START_TIMEOUT, &join).await {
                 // Before Linux 5.10, a node cannot recognize connections from another local node, so the joining node
                 // must be invited.
-                Err(failure) if failure.message.contains("nobody has invited") => {
+                Err(failure) if failure.message.contains("has no invitation") => {
                     invite(first, node).await?;
                     client.call_first_node(START_TIMEOUT, &join).await.map(drop)
                 }

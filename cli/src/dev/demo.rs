@@ -9,12 +9,13 @@ use std::{
 };
 
 use flotilla_api::v1::{AppChange, ApplyAppsRequest, ListPortsRequest};
+use flotilla_node::proxy::upstream::one_shot;
 use flotilla_spec::Format;
-use http_body_util::Full;
+use http_body_util::{Empty, Full};
 use hyper::{
     Request, Response,
     body::{Bytes, Incoming},
-    header::CONTENT_TYPE,
+    header::{CONTENT_TYPE, HOST},
     server::conn::http1,
     service::service_fn,
 };
@@ -184,12 +185,9 @@ async fn wait_until_serving(client: &Client, layout: &Layout) -> Result<Vec<Sock
 
 async fn responds_ok(address: SocketAddr) -> bool {
     let probe = async {
-        let mut stream = TcpStream::connect(address).await.ok()?;
-        let request = format!("GET / HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes()).await.ok()?;
-        let mut response = Vec::new();
-        stream.take(4096).read_to_end(&mut response).await.ok()?;
-        Some(response.starts_with(b"HTTP/1.1 200"))
+        let stream = TcpStream::connect(address).await.ok()?;
+        let request = Request::get("/").header(HOST, address.to_string()).body(Empty::new()).ok()?;
+        Some(one_shot::send(stream, request).await.ok()?.status() == 200)
     };
     timeout(PROBE_TIMEOUT, probe).await.is_ok_and(|is_ok| is_ok == Some(true))
 }

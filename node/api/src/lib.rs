@@ -23,6 +23,17 @@ impl Method {
 /// The DNS name in every node certificate, regardless of the node's address.
 pub const NODE_NAME: &str = "node.flotilla";
 
+/// The default port of a node's gRPC API.
+pub const CLUSTER_PORT: u16 = 7400;
+
+/// Appends [`CLUSTER_PORT`] to an address that has no port.
+pub fn with_default_port(address: &str) -> String {
+    if let Ok(ip) = address.trim_matches(['[', ']']).parse() {
+        return std::net::SocketAddr::new(ip, CLUSTER_PORT).to_string();
+    }
+    if address.contains(':') { address.to_owned() } else { format!("{address}:{CLUSTER_PORT}") }
+}
+
 /// Version 1 of the protocol. Fields are only added, tags never reused.
 #[allow(unreachable_pub, clippy::all)]
 pub mod v1 {

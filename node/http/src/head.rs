@@ -157,7 +157,7 @@ pub struct FramingInfo {
 
 /// The options listed in the `Connection` headers.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct ConnectionOptions {
+pub struct ConnectionOptions {
     pub close: bool,
     pub keep_alive: bool,
     pub upgrade: bool,

@@ -92,12 +92,6 @@ impl Protocol {
 
 impl Proxy {
     #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `inject_closed_listener`")]
-    pub fn deafen(&self, address: IpAddr, port: u16, worker: usize) {
-        self.inject_closed_listener(address, port, worker)
-    }
-
-    #[doc(hidden)]
     #[deprecated(since = "0.3.0", note = "renamed to `set_balancer_addresses`")]
     pub fn know_balancers(&self, addresses: impl IntoIterator<Item = IpAddr>) {
         self.set_balancer_addresses(addresses)
@@ -107,12 +101,6 @@ impl Proxy {
     #[deprecated(since = "0.3.0", note = "renamed to `drain_connections`")]
     pub fn leave(&self, period: Option<Duration>) {
         self.drain_connections(period)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `inject_wrong_generation`")]
-    pub fn mislead(&self, address: IpAddr, port: u16, app: &str, generation: u64) -> bool {
-        self.inject_wrong_generation(address, port, app, generation)
     }
 
     #[doc(hidden)]

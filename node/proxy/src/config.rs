@@ -1,6 +1,7 @@
 //! Settings of the proxy and its apps: plain data with every default filled in.
 //!
-//! This module is independent of file formats and of clustering. Only host names remain to be resolved later.
+//! Only host names remain to be resolved later. Settings that mean the same as in an app spec use its types. Header names
+//! in [`HashOn`] and [`RateKey`] must be in lower case here.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
@@ -10,22 +11,20 @@ mod error_page;
 mod filter;
 mod limits;
 mod log;
-mod metrics_detail;
 mod pool;
 pub(crate) mod port;
 mod proxy;
 mod retry;
 mod route;
-mod trace;
 
 pub use access::{AccessConfig, BasicConfig, ForwardAuthConfig, GrpcAuthConfig, JwtAlgorithm, JwtConfig};
 pub use compression::{CompressionConfig, ContentCoding};
 pub use error_page::ErrorPageConfig;
 pub use filter::{FilterConfig, FilterFailure, FilterModule};
+pub use flotilla_spec::{MetricsDetail, Trace as TraceConfig};
 pub(crate) use limits::HTTP1_REQUESTS_PER_CONNECTION;
 pub use limits::{Limits, RateConfig, RateKey, Timeouts};
 pub use log::{LogConfig, LogField, LogFormat, LogTo};
-pub use metrics_detail::MetricsDetail;
 pub use pool::{
     BalanceConfig, BreakerConfig, CheckConfig, CheckKind, Family, HashOn, OutlierConfig, PoolConfig,
     ResolveConfig, ResolveMode, TargetConfig, UpstreamProtocol, UpstreamTls,
@@ -40,7 +39,6 @@ pub use route::{
     EditConfig, MirrorConfig, PathMatch, RedirectConfig, RespondConfig, RewriteConfig, RouteConfig, RouteTo,
     SplitConfig, StringMatch, ValueMatch,
 };
-pub use trace::TraceConfig;
 
 pub use crate::compat::config::*;
 

@@ -56,8 +56,10 @@ pub(crate) enum WorkerCommand {
     /// Reply with the ids of the listeners on which this worker accepts connections.
     ListListeners { reply: oneshot::Sender<Vec<u64>> },
     /// Block the thread; for tests of the watchdog.
+    #[cfg(feature = "test-hooks")]
     Stall { time: Duration },
     /// Make the accept task of a port panic; for tests of its restart.
+    #[cfg(feature = "test-hooks")]
     InjectAcceptPanic { listener_id: u64 },
 }
 
@@ -100,42 +102,44 @@ async fn run(worker: Rc<Worker>, mut inbox: mpsc::Receiver<WorkerCommand>) {
     loop {
         // `recv`, `tick` and `ended` are cancel-safe. `maintenance` is pinned outside the loop and resumes where it was.
         tokio::select! {
-            command = inbox.recv() => match command {
-                Some(WorkerCommand::Listen { listener, sockets }) => {
-                    listeners.listen(listener, sockets);
-                    // This takes some tens of microseconds, and a thousand such commands may come in a row.
-                    yield_now().await;
+                    command = inbox.recv() => match command {
+                        Some(WorkerCommand::Listen { listener, sockets }) => {
+                            listeners.listen(listener, sockets);
+                            // This takes some tens of microseconds, and a thousand such commands may come in a row.
+                            yield_now().await;
+                        }
+                        Some(WorkerCommand::Close { listener_id: listener, done }) => listeners.close(listener, done),
+                        Some(WorkerCommand::StartFilters { listener_id: listener, binding }) => listeners.start_filters(listener, &binding),
+                        Some(WorkerCommand::AbortUdpSessions { listener_id: listener }) => listeners.abort_sessions(listener),
+                        Some(WorkerCommand::AbortGeneration { generation }) => worker.clock.abort_generation(generation),
+                        Some(WorkerCommand::Drain { period }) => {
+                            worker.set_drain(period);
+                            worker.parking.wake_due(&worker);
+                        }
+                        Some(WorkerCommand::Preconnect { pool }) => {
+                            worker.preconnector.add(pool);
+                            worker.preconnector.replenish(&worker);
+                        }
+                        Some(WorkerCommand::Stop) => {
+                            worker.clock.wake_all();
+                            worker.parking.wake_due(&worker);
+                        }
+                        Some(WorkerCommand::AbortAll) => {
+                            worker.parking.wake_all(&worker);
+                            worker.clock.abort_all();
+                        }
+        #[cfg(feature = "test-hooks")]
+                        Some(WorkerCommand::InjectAcceptPanic { listener_id: listener }) => listeners.inject_failure(listener),
+                        // The receiver is gone if the caller has timed out.
+                        Some(WorkerCommand::ListListeners { reply }) => drop(reply.send(listeners.listener_ids())),
+        #[cfg(feature = "test-hooks")]
+                        Some(WorkerCommand::Stall { time }) => stall(time),
+                        Some(WorkerCommand::Exit) | None => break,
+                    },
+                    now = tick.tick() => worker.tick(now),
+                    () = listeners.supervise() => {}
+                    () = &mut maintenance => {}
                 }
-                Some(WorkerCommand::Close { listener_id: listener, done }) => listeners.close(listener, done),
-                Some(WorkerCommand::StartFilters { listener_id: listener, binding }) => listeners.start_filters(listener, &binding),
-                Some(WorkerCommand::AbortUdpSessions { listener_id: listener }) => listeners.abort_sessions(listener),
-                Some(WorkerCommand::AbortGeneration { generation }) => worker.clock.abort_generation(generation),
-                Some(WorkerCommand::Drain { period }) => {
-                    worker.set_drain(period);
-                    worker.parking.wake_due(&worker);
-                }
-                Some(WorkerCommand::Preconnect { pool }) => {
-                    worker.preconnector.add(pool);
-                    worker.preconnector.replenish(&worker);
-                }
-                Some(WorkerCommand::Stop) => {
-                    worker.clock.wake_all();
-                    worker.parking.wake_due(&worker);
-                }
-                Some(WorkerCommand::AbortAll) => {
-                    worker.parking.wake_all(&worker);
-                    worker.clock.abort_all();
-                }
-                Some(WorkerCommand::InjectAcceptPanic { listener_id: listener }) => listeners.inject_failure(listener),
-                // The receiver is gone if the caller has timed out.
-                Some(WorkerCommand::ListListeners { reply }) => drop(reply.send(listeners.listener_ids())),
-                Some(WorkerCommand::Stall { time }) => stall(time),
-                Some(WorkerCommand::Exit) | None => break,
-            },
-            now = tick.tick() => worker.tick(now),
-            () = listeners.supervise() => {}
-            () = &mut maintenance => {}
-        }
     }
     worker.registry.flush_now();
     worker.log.flush();
@@ -155,6 +159,7 @@ async fn run_maintenance(worker: &Rc<Worker>) {
 }
 
 #[allow(clippy::disallowed_methods, reason = "this test hook blocks the worker thread on purpose")]
+#[cfg(feature = "test-hooks")]
 fn stall(time: Duration) {
     thread::sleep(time);
 }

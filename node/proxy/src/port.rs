@@ -194,6 +194,7 @@ pub(crate) struct LocalPort {
     /// Number of connections that closed after a single request, since the accept loop last reset this counter.
     pub(crate) single_request_connections: Cell<u16>,
     /// For tests: makes the accept task panic.
+    #[cfg(feature = "test-hooks")]
     pub(crate) inject_panic: Cell<bool>,
 }
 
@@ -247,6 +248,7 @@ impl LocalPort {
             known: RefCell::default(),
             all_known,
             single_request_connections: Cell::new(0),
+            #[cfg(feature = "test-hooks")]
             inject_panic: Cell::new(false),
         }
     }

@@ -50,6 +50,9 @@ use crate::{
     },
 };
 
+#[cfg(feature = "test-hooks")]
+mod test_hooks;
+
 /// How often the watchdog checks that the workers make progress.
 const WATCHDOG_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a shutdown waits for sessions to end after it has force-closed them.
@@ -586,35 +589,6 @@ impl Proxy {
         let stopped = self.0.tasks.spawn_on(async move { inner.shutdown(deadline).await }, &self.0.control);
         // This fails only if the control thread has ended, and then everything else has ended too.
         let _closed = stopped.await;
-    }
-
-    /// For tests of the audit: routes a port to another prepared generation of its app.
-    #[doc(hidden)]
-    pub fn inject_wrong_generation(&self, address: IpAddr, port: u16, app: &str, generation: u64) -> bool {
-        self.0.state().inject_wrong_generation(tcp_port_key(address, port), app, generation)
-    }
-
-    /// For tests of the audit: makes a worker stop accepting on a port.
-    #[doc(hidden)]
-    pub fn inject_closed_listener(&self, address: IpAddr, port: u16, worker: usize) {
-        if let Some(listener_id) = self.0.state().listener_id(tcp_port_key(address, port)) {
-            let (done, _receiver) = oneshot::channel();
-            self.0.command(worker, WorkerCommand::Close { listener_id, done });
-        }
-    }
-
-    /// For tests of the watchdog: blocks a worker for a while.
-    #[doc(hidden)]
-    pub fn stall_worker(&self, worker: usize, time: Duration) {
-        self.0.command(worker, WorkerCommand::Stall { time });
-    }
-
-    /// For tests of listener restarts: makes the accept task of a port on one worker panic.
-    #[doc(hidden)]
-    pub fn fail_listener(&self, address: IpAddr, port: u16, worker: usize) {
-        if let Some(listener_id) = self.0.state().listener_id(tcp_port_key(address, port)) {
-            self.0.command(worker, WorkerCommand::InjectAcceptPanic { listener_id });
-        }
     }
 
     /// For tests: returns how many accept tasks died and were started again.

@@ -96,6 +96,7 @@ pub(crate) async fn serve(
         // Datagrams that have already arrived are still served.
         relay.relay_datagrams(cx);
         if !relay.is_closing && close_signal.as_mut().poll(cx).is_ready() {
+            #[cfg(feature = "test-hooks")]
             assert!(!relay.port.inject_panic.take(), "asked to fail");
             relay.is_closing = true;
             // After a hot restart, the new process receives the client datagrams from now on.

@@ -36,6 +36,8 @@ pub(crate) mod hash_key;
 mod health;
 mod health_check;
 pub(crate) mod local_apps;
+#[doc(hidden)]
+pub mod one_shot;
 mod outlier;
 pub(crate) mod pool;
 mod pool_task;

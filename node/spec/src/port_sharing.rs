@@ -34,7 +34,7 @@ pub fn claims(app: &AppSpec, listen: &Listen) -> BTreeSet<String> {
 /// [`settings_mismatch`] does not detect this conflict, because it compares only listeners of the same port and
 /// transport.
 pub const HTTP3_TAKES_UDP: &str =
-    "HTTP/3 takes the UDP port of the same number: take another port, or leave `http3` out";
+    "HTTP/3 uses the UDP port of the same number: use another port, or remove `http3`";
 
 fn normalize_host(host: &str) -> String {
     let host = host.to_ascii_lowercase();
@@ -44,12 +44,12 @@ fn normalize_host(host: &str) -> String {
 /// Returns the reason why two apps cannot share a port, not even temporarily while both are updated; `None` if they can.
 pub fn conflict(one: &Listen, other: &Listen) -> Option<&'static str> {
     if one.address != other.address {
-        return Some("they listen at different addresses there");
+        return Some("they listen on different addresses");
     }
     if one.protocol != other.protocol {
-        return Some("one speaks HTTP there and the other TCP");
+        return Some("one uses HTTP and the other TCP");
     }
-    (one.tls.is_some() != other.tls.is_some()).then_some("one ends TLS there and the other does not")
+    (one.tls.is_some() != other.tls.is_some()).then_some("one terminates TLS and the other does not")
 }
 
 /// Returns the reason why nodes older than 0.3, which have one TLS configuration per port, cannot serve both listeners.
@@ -62,7 +62,7 @@ pub fn tls_mismatch(one: &Listen, other: &Listen) -> Option<&'static str> {
         ..tls.clone()
     };
     let is_same = one.tls.as_ref().map(settings) == other.tls.as_ref().map(settings);
-    (!is_same).then_some("their TLS settings there differ: only certificates may")
+    (!is_same).then_some("their TLS settings differ in more than the certificates")
 }
 
 /// Returns the reason why two apps cannot share a port, regardless of the hosts they claim; `None` if they can.
@@ -71,10 +71,10 @@ pub fn settings_mismatch(one: &Listen, other: &Listen) -> Option<&'static str> {
         return Some(reason);
     }
     if one.socket != other.socket {
-        return Some("their `socket` options there differ");
+        return Some("their `socket` options differ");
     }
     let is_same = one.proxy_protocol == other.proxy_protocol && one.trusted_proxies == other.trusted_proxies;
-    (!is_same).then_some("they differ in `proxy_protocol` or `trusted_proxies` there")
+    (!is_same).then_some("they differ in `proxy_protocol` or `trusted_proxies`")
 }
 
 /// Whether no node can match both placements: they have no region in common, or require different values for a label.
@@ -145,7 +145,7 @@ mod tests {
     }
 
     const HTTP3: &str = "{ port = 443, protocol = \"http\", tls.http3 = true }";
-    const TAKES_UDP: &str = "app `one` listens on port 443 too, and HTTP/3 takes the UDP port of the same number: take another port, or leave `http3` out";
+    const TAKES_UDP: &str = "app `one` listens on port 443 too, and HTTP/3 uses the UDP port of the same number: use another port, or remove `http3`";
 
     #[test]
     fn apps_in_one_file_share_a_port_by_host_name() {
@@ -164,7 +164,7 @@ mod tests {
             (&a, "\"http:80\"", None),
             ("80", "80", Some("app `one` listens on port 80 too")),
             (&b, &http("hosts = [\"C.test\"]"), Some("app `one` listens on port 80 too, for `c.test`")),
-            ("80", &b, Some("app `one` listens on port 80 too, and one speaks HTTP there and the other TCP")),
+            ("80", &b, Some("app `one` listens on port 80 too, and one uses HTTP and the other TCP")),
             ("\"udp:443\"", "\"https:443\"", None),
             ("\"udp:443\"", HTTP3, Some(TAKES_UDP)),
             (HTTP3, "\"udp:443\"", Some(TAKES_UDP)),
@@ -185,15 +185,11 @@ mod tests {
             "{ port = 80, protocol = \"http\", hosts = [\"a.test\"], max_connections = 7 }",
             None,
         );
-        check("80", "\"http:80\"", Some("one speaks HTTP there and the other TCP"));
-        check("\"https:443\"", "\"http:443\"", Some("one ends TLS there and the other does not"));
+        check("80", "\"http:80\"", Some("one uses HTTP and the other TCP"));
+        check("\"https:443\"", "\"http:443\"", Some("one terminates TLS and the other does not"));
         let tls = |text: &str| format!("{{ port = 443, protocol = \"http\", tls = {{ {text} }} }}");
         check("\"https:443\"", &tls("certificate = \"a\""), None);
         check("\"https:443\"", &tls("min_version = \"1.3\", client_ca = \"staff\""), None);
-        check(
-            "80",
-            "{ port = 80, address = \"127.0.0.1\" }",
-            Some("they listen at different addresses there"),
-        );
+        check("80", "{ port = 80, address = \"127.0.0.1\" }", Some("they listen on different addresses"));
     }
 }

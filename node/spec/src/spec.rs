@@ -181,3 +181,18 @@ impl Default for Compression {
         }
     }
 }
+
+impl ContentCoding {
+    /// All codings, in the default order of preference: in the same time, zstd compresses text better than gzip, and
+    /// gzip better than Brotli.
+    pub const ALL: [Self; 3] = [Self::Zstd, Self::Gzip, Self::Brotli];
+
+    /// Returns the coding's name in `Content-Encoding`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Zstd => "zstd",
+            Self::Brotli => "br",
+            Self::Gzip => "gzip",
+        }
+    }
+}

@@ -110,19 +110,15 @@ pub(crate) fn translate(
         layers: app.layers.clone(),
         compression: app.compression.as_ref().map(|compression| proxy::CompressionConfig {
             level: compression.level,
-            codings: compression.codings.iter().map(|coding| self::coding(*coding)).collect(),
+            codings: compression.codings.clone(),
             bytes_min: compression.min_size,
             types: compression.types.clone(),
         }),
         error_pages: app.error_page.iter().map(error_page).collect(),
         filters: app.filter.iter().map(|filter| self::filter(filter, code)).collect(),
         log: app.log.as_ref().map(|log| log::translate(log, settings)),
-        trace: app.trace.as_ref().map(|trace| proxy::TraceConfig { sample: trace.sample }),
-        metrics: match app.metrics.detail {
-            spec::MetricsDetail::App => proxy::MetricsDetail::App,
-            spec::MetricsDetail::Route => proxy::MetricsDetail::Route,
-            spec::MetricsDetail::Target => proxy::MetricsDetail::Target,
-        },
+        trace: app.trace.clone(),
+        metrics: app.metrics.detail,
         access: access::access(&app.access, settings),
     }
 }
@@ -147,20 +143,9 @@ fn filter(filter: &spec::Filter, code: &FilterModules) -> proxy::FilterConfig {
             .with_root_id(&*filter.root_id)
             .with_vm_config(&*filter.vm_config),
         settings: filter.config.clone().into(),
-        failure: match filter.fail {
-            spec::FilterFailure::Closed => proxy::FilterFailure::Closed,
-            spec::FilterFailure::Open => proxy::FilterFailure::Open,
-        },
+        failure: filter.fail,
         timeout: filter.timeout,
         max_memory_bytes: filter.max_memory,
-    }
-}
-
-fn coding(coding: spec::ContentCoding) -> proxy::ContentCoding {
-    match coding {
-        spec::ContentCoding::Zstd => proxy::ContentCoding::Zstd,
-        spec::ContentCoding::Brotli => proxy::ContentCoding::Brotli,
-        spec::ContentCoding::Gzip => proxy::ContentCoding::Gzip,
     }
 }
 
@@ -188,11 +173,7 @@ pub(super) fn port(
     proxy::PortConfig {
         max_connections: size(listen.max_connections.into()),
         tls: listen.tls.as_ref().map(|tls| self::tls(tls, listen, settings)),
-        proxy_protocol: match listen.proxy_protocol {
-            spec::ProxyMode::Off => proxy::ProxyProtocol::Off,
-            spec::ProxyMode::Accept => proxy::ProxyProtocol::Accept,
-            spec::ProxyMode::Require => proxy::ProxyProtocol::Require,
-        },
+        proxy_protocol: listen.proxy_protocol,
         trusted_proxies: listen.trusted_proxies.clone(),
         answers: listen.answers,
         socket: socket(&listen.socket),
@@ -213,16 +194,11 @@ fn socket(socket: &spec::SocketOptions) -> proxy::SocketOptions {
     proxy::SocketOptions {
         backlog: *backlog,
         nodelay: *nodelay,
-        keepalive: keepalive.as_ref().map(self::keepalive),
+        keepalive: keepalive.clone(),
         user_timeout: *user_timeout,
         receive_buffer: size(*receive_buffer),
         send_buffer: size(*send_buffer),
     }
-}
-
-fn keepalive(keepalive: &spec::TcpKeepalive) -> proxy::TcpKeepalive {
-    let spec::TcpKeepalive { idle, interval, count } = *keepalive;
-    proxy::TcpKeepalive { idle, interval, count }
 }
 
 fn tls(tls: &spec::Tls, listen: &spec::Listen, settings: &NodeSettings) -> proxy::TlsConfig {
@@ -242,10 +218,7 @@ fn tls(tls: &spec::Tls, listen: &spec::Listen, settings: &NodeSettings) -> proxy
     let skips_alpn = protocol == spec::Protocol::Tcp && tls.alpn == spec::Tls::default().alpn;
     proxy::TlsConfig {
         certificates,
-        min_version: match tls.min_version {
-            spec::TlsVersion::V12 => proxy::TlsVersion::V12,
-            spec::TlsVersion::V13 => proxy::TlsVersion::V13,
-        },
+        min_version: tls.min_version,
         alpn: if skips_alpn { Vec::new() } else { tls.alpn.clone() },
         client_ca: tls.client_ca.as_ref().map(|name| file(name, settings)),
         client_auth: match tls.client_auth {
@@ -288,26 +261,22 @@ fn path(name: &str, settings: &NodeSettings) -> PathBuf {
 
 fn pool(app: &spec::AppSpec, targets: &[spec::Target], settings: &NodeSettings) -> proxy::PoolConfig {
     proxy::PoolConfig {
-        targets: targets.iter().map(target).collect(),
-        resolve: resolve(&app.resolve),
+        targets: targets.to_vec(),
+        resolve: app.resolve.clone(),
         balance: balance(&app.balance),
-        outlier: outlier(&app.outlier),
-        breaker: app.breaker.as_ref().map(breaker),
+        outlier: app.outlier.clone(),
+        breaker: app.breaker.clone(),
         check: check(app),
         max_idle: size(app.upstream.max_idle.into()),
         warm: size(app.upstream.warm.into()),
         idle_timeout: app.upstream.idle_timeout,
-        tcp_keepalive: keepalive(&app.upstream.tcp_keepalive),
+        tcp_keepalive: app.upstream.tcp_keepalive.clone(),
         send_proxy: match app.upstream.send_proxy {
             spec::SendProxy::Off => None,
             spec::SendProxy::V1 => Some(proxy::ProxyVersion::V1),
             spec::SendProxy::V2 => Some(proxy::ProxyVersion::V2),
         },
-        protocol: match app.upstream.protocol {
-            spec::UpstreamProtocol::Auto => proxy::UpstreamProtocol::Auto,
-            spec::UpstreamProtocol::Http1 => proxy::UpstreamProtocol::Http1,
-            spec::UpstreamProtocol::Http2 => proxy::UpstreamProtocol::Http2,
-        },
+        protocol: app.upstream.protocol,
         tls: app.upstream.tls.as_ref().and_then(|tls| {
             let internal_identity = tls.internal.then(|| proxy::CertificateSource::ByHost {
                 store: settings.store.clone(),
@@ -334,11 +303,6 @@ fn upstream_tls(tls: &spec::UpstreamTls, settings: &NodeSettings) -> Option<prox
     })
 }
 
-fn target(target: &spec::Target) -> proxy::TargetConfig {
-    let spec::Target { address, weight, zone, backup } = target;
-    proxy::TargetConfig { address: address.clone(), weight: *weight, zone: zone.clone(), backup: *backup }
-}
-
 fn balance(balance: &spec::Balance) -> proxy::BalanceConfig {
     let spec::Balance { policy, hash_on, slow_start, zone_aware, panic_threshold: _ } = balance;
     proxy::BalanceConfig {
@@ -352,29 +316,16 @@ fn balance(balance: &spec::Balance) -> proxy::BalanceConfig {
 
 fn hash_on(hash_on: &spec::HashOn) -> proxy::HashOn {
     match hash_on {
-        spec::HashOn::ClientIp => proxy::HashOn::ClientIp,
-        spec::HashOn::Path => proxy::HashOn::Path,
         spec::HashOn::Header(name) => proxy::HashOn::Header(name.to_ascii_lowercase()),
-        spec::HashOn::Cookie(name) => proxy::HashOn::Cookie(name.clone()),
+        spec::HashOn::ClientIp | spec::HashOn::Path | spec::HashOn::Cookie(_) => hash_on.clone(),
     }
-}
-
-fn outlier(outlier: &spec::Outlier) -> proxy::OutlierConfig {
-    let spec::Outlier { consecutive_failures, ejection, max_ejected } = *outlier;
-    proxy::OutlierConfig { consecutive_failures, ejection, max_ejected }
-}
-
-fn breaker(breaker: &spec::Breaker) -> proxy::BreakerConfig {
-    let spec::Breaker { error_percent, window, min_requests, open_for } = *breaker;
-    proxy::BreakerConfig { error_percent, window, min_requests, open_for }
 }
 
 fn rate(rate: &spec::Rate) -> proxy::RateConfig {
     let spec::Rate { key, per_second, per, burst, max_keys } = rate;
     proxy::RateConfig {
         key: match key {
-            spec::RateKey::ClientIp => proxy::RateKey::ClientIp,
-            spec::RateKey::Route => proxy::RateKey::Route,
+            spec::RateKey::ClientIp | spec::RateKey::Route => key.clone(),
             spec::RateKey::Header(name) => proxy::RateKey::Header(name.to_ascii_lowercase()),
         },
         per_second: *per_second,
@@ -386,43 +337,14 @@ fn rate(rate: &spec::Rate) -> proxy::RateConfig {
 
 fn retry(retry: &spec::Retry) -> proxy::RetryConfig {
     let spec::Retry { attempts, on, per_try_timeout, backoff, budget, methods, hedge } = retry;
-    let condition = |on: &spec::RetryOn| match *on {
-        spec::RetryOn::Connect => proxy::RetryOn::Connect,
-        spec::RetryOn::RefusedStream => proxy::RetryOn::RefusedStream,
-        spec::RetryOn::Reset => proxy::RetryOn::Reset,
-        spec::RetryOn::Timeout => proxy::RetryOn::Timeout,
-        spec::RetryOn::GatewayError => proxy::RetryOn::GatewayError,
-        spec::RetryOn::ServerError => proxy::RetryOn::ServerError,
-        spec::RetryOn::Status(status) => proxy::RetryOn::Status(status),
-    };
     proxy::RetryConfig {
         attempts: *attempts,
-        on: on.iter().map(condition).collect(),
+        on: on.clone(),
         per_try_timeout: *per_try_timeout,
         backoff: (backoff.base, backoff.max),
         budget_percent: *budget,
-        methods: match methods {
-            spec::RetryMethods::Idempotent => proxy::RetryMethods::Idempotent,
-            spec::RetryMethods::All => proxy::RetryMethods::All,
-        },
-        hedge: hedge.as_ref().map(|hedge| proxy::HedgeConfig { after: hedge.after, max: hedge.max }),
-    }
-}
-
-fn resolve(resolve: &spec::Resolve) -> proxy::ResolveConfig {
-    proxy::ResolveConfig {
-        mode: match resolve.mode {
-            spec::ResolveMode::All => proxy::ResolveMode::All,
-            spec::ResolveMode::First => proxy::ResolveMode::First,
-        },
-        family: match resolve.family {
-            spec::Family::Any => proxy::Family::Any,
-            spec::Family::V4 => proxy::Family::V4,
-            spec::Family::V6 => proxy::Family::V6,
-        },
-        min_ttl: resolve.min_ttl,
-        max_ttl: resolve.max_ttl,
-        stale: resolve.stale,
+        methods: *methods,
+        hedge: hedge.clone(),
     }
 }
 

@@ -151,7 +151,7 @@ async fn find_invitation(
     Err(status(
         tonic::Code::PermissionDenied,
         &format!(
-            "cluster {} requires authentication, and nobody has invited node {} at {}: a cluster admin can add it with \
+            "cluster {} requires authentication, and node {} at {} has no invitation: a cluster admin can add it with \
              `flotilla --addr {} cluster join {}`, or give it a join token",
             fleet.cluster.name,
             member.name,
@@ -211,7 +211,7 @@ pub(crate) async fn allow_rejoin(
     if *node != removed {
         return Ok(());
     }
-    let by = format!("node {}, itself before", replica.fleet().node_name(removed));
+    let by = format!("node {}, for its rejoin", replica.fleet().node_name(removed));
     // This expires only by the fleet clock, so that a member is not lost because the whole cluster was down.
     let invitation =
         Invitation { guest: Invitee::Key(*key), until: add_duration(replica.now(), REJOIN_TTL), uses: 1, by };

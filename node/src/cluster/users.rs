@@ -115,7 +115,7 @@ pub(crate) fn list_tokens(replica: &Replica) -> Result<Vec<v1::Invitation>, Stat
         id: id.to_owned(),
         guest: match &invitation.guest {
             Invitee::Hosts(hosts) => format!("nodes at {}", hosts.join(", ")),
-            Invitee::Key(_) => "a node that comes back".to_owned(),
+            Invitee::Key(_) => "a rejoining node".to_owned(),
             Invitee::Secret(_) if is_stale(invitation) => {
                 "ended by a CA rotation: nodes with the token".to_owned()
             }

@@ -4,6 +4,7 @@ use std::{io, path::PathBuf, sync::Arc};
 
 use anyhow::{Context as _, anyhow, bail};
 use bytes::Bytes;
+use flotilla_proxy::upstream::one_shot;
 use http::{HeaderValue, Request, Response, Uri, header};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::{body::Body, client::conn::http1};
@@ -108,19 +109,10 @@ impl Roots {
 
 /// Sends one HTTP/1.1 request, and reads a response body of at most `bytes_max`.
 pub(crate) async fn exchange(
-    stream: impl AsyncRead + AsyncWrite + Unpin,
-    request: Request<impl Body<Data = Bytes, Error = std::convert::Infallible> + 'static>,
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    request: Request<impl Body<Data = Bytes, Error = std::convert::Infallible> + Send + 'static>,
     bytes_max: usize,
 ) -> anyhow::Result<Response<Bytes>> {
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    let mut response = std::pin::pin!(async {
-        let (head, body) = sender.send_request(request).await?.into_parts();
-        let body = Limited::new(body, bytes_max).collect().await.map_err(|err| anyhow!(err))?;
-        Ok(Response::from_parts(head, body.to_bytes()))
-    });
-    // The connection makes progress only while it is polled, and may finish before the body has been read.
-    tokio::select! {
-        response = &mut response => response,
-        _ended = connection => response.await,
-    }
+    let (head, body) = one_shot::send(stream, request).await?.into_parts();
+    Ok(Response::from_parts(head, body.read_to_end(bytes_max).await.map_err(|err| anyhow!(err))?))
 }

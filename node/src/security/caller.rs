@@ -58,7 +58,7 @@ pub(crate) struct Principal {
 impl fmt::Display for Principal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.caller {
-            Caller::Anyone => f.write_str("somebody")?,
+            Caller::Anyone => f.write_str("anonymous")?,
             Caller::Machine(0) => f.write_str("root")?,
             Caller::Machine(user) => write!(f, "uid {user}")?,
             Caller::Node(Some(node)) | Caller::Returning(node) | Caller::Left(node) => {
@@ -66,7 +66,7 @@ impl fmt::Display for Principal {
             }
             Caller::Node(None) => f.write_str("a new node")?,
             Caller::User { name, .. } => f.write_str(name)?,
-            Caller::Nobody(_) => f.write_str("a stranger")?,
+            Caller::Nobody(_) => f.write_str("an unauthenticated client")?,
         }
         write!(f, " from {}", self.from)
     }

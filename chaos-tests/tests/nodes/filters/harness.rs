@@ -4,6 +4,7 @@ use std::{convert::Infallible, fmt::Write as _, fs, net::SocketAddr, path::Path,
 
 use bytes::Bytes;
 use flotilla_chaos_tests::{filters, peers, poll::eventually, process::SOON};
+use flotilla_node::proxy::upstream::one_shot;
 use futures_util::stream;
 use http::Request;
 use http_body_util::{BodyExt as _, Empty, StreamBody, combinators::BoxBody};
@@ -190,9 +191,6 @@ impl TestResponse {
 
 async fn send(address: SocketAddr, spec: &TestRequest) -> hyper::Result<TestResponse> {
     let stream = TcpStream::connect(address).await.unwrap();
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    let mut driver = JoinSet::new();
-    driver.spawn(connection);
     let mut request = Request::builder().method(spec.method).uri(spec.path).header("host", "web.test");
     for (name, value) in &spec.headers {
         request = request.header(*name, *value);
@@ -207,7 +205,7 @@ async fn send(address: SocketAddr, spec: &TestRequest) -> hyper::Result<TestResp
         false => StreamBody::new(stream::iter(chunks)).boxed(),
     };
     let request = request.body(body).unwrap();
-    let (head, body) = sender.send_request(request).await?.into_parts();
+    let (head, body) = one_shot::send(stream, request).await?.into_parts();
     let body = body.collect().await?.to_bytes();
     Ok(TestResponse {
         status: head.status.as_u16(),

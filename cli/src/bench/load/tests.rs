@@ -1,6 +1,6 @@
 //! Runs loads over real sockets against well-behaved and misbehaving servers.
 
-use std::{future::Future, net::SocketAddr};
+use std::{collections::BTreeMap, future::Future, net::SocketAddr};
 
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
@@ -10,7 +10,7 @@ use tokio::{
 
 use super::*;
 use crate::{
-    bench::{exchange::Http, report},
+    bench::{exchange::Http, report, stats::LoadStats},
     output::Style,
 };
 
@@ -55,6 +55,7 @@ async fn named_echo(stream: TcpStream, name: String) {
 
 fn tcp(address: SocketAddr, payload_bytes: u32) -> Load {
     Load {
+        mode: Mode::Measure,
         addresses: vec![address],
         protocol: Protocol::Echo { payload_bytes, is_identifying: false },
         connections: 5,
@@ -67,12 +68,13 @@ fn tcp(address: SocketAddr, payload_bytes: u32) -> Load {
 }
 
 fn http(address: SocketAddr, body_bytes: u32) -> Load {
-    let http = Http { host: "shop.example".to_owned(), path: "/x".to_owned(), body_bytes };
+    let http =
+        Http { host: "shop.example".to_owned(), path: "/x".to_owned(), body_bytes, checks_token: false };
     Load { protocol: Protocol::Http(http), ..tcp(address, 0) }
 }
 
 async fn run_load(load: Load) -> LoadStats {
-    run(load, CancellationToken::new()).await
+    LoadStats::measure(&load, &CancellationToken::new()).await
 }
 
 fn error_counts(stats: &LoadStats) -> Vec<(ErrorClass, u64)> {
@@ -268,6 +270,6 @@ async fn a_cancelled_load_returns_its_partial_stats() {
     .await;
     let stop = CancellationToken::new();
     stop.cancel();
-    let stats = run(tcp(address, 64), stop).await;
+    let stats = LoadStats::measure(&tcp(address, 64), &stop).await;
     assert_eq!((stats.succeeded, stats.failed()), (0, 0));
 }

@@ -120,6 +120,7 @@ impl Listeners {
         self.ports.keys().copied().collect()
     }
 
+    #[cfg(feature = "test-hooks")]
     pub(crate) fn inject_failure(&mut self, listener_id: u64) {
         if let Some(accept_loop) = self.ports.get_mut(&listener_id) {
             accept_loop.port.inject_panic.set(true);
@@ -252,19 +253,20 @@ async fn accept(
     loop {
         // Both arms are cancel-safe: a connection is dispatched within the poll that accepted it.
         tokio::select! {
-            biased;
-            () = close.cancelled() => {
-                assert!(!port.inject_panic.take(), "asked to fail");
-                return drain_backlog(&worker, &port, sockets, listener);
-            }
-            error = accept_until_error(&worker, &port, sockets, &listener) => {
-                if is_connection_error(&error) {
-                    continue;
+                    biased;
+                    () = close.cancelled() => {
+        #[cfg(feature = "test-hooks")]
+                        assert!(!port.inject_panic.take(), "asked to fail");
+                        return drain_backlog(&worker, &port, sockets, listener);
+                    }
+                    error = accept_until_error(&worker, &port, sockets, &listener) => {
+                        if is_connection_error(&error) {
+                            continue;
+                        }
+                        tracing::warn!(port = port.listener.port, %error, "failed to accept a connection");
+                        tokio::time::sleep(ACCEPT_BACKOFF).await;
+                    }
                 }
-                tracing::warn!(port = port.listener.port, %error, "failed to accept a connection");
-                tokio::time::sleep(ACCEPT_BACKOFF).await;
-            }
-        }
     }
 }
 

@@ -4,6 +4,8 @@ use std::{collections::BTreeMap, fmt, path::PathBuf, time::Duration};
 
 use ipnet::IpNet;
 
+pub use flotilla_spec::JwtAlgorithm;
+
 /// Access control for an app: rules for client addresses, and authentication of HTTP requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AccessConfig {
@@ -101,15 +103,6 @@ impl Default for JwtConfig {
             timeout: Duration::from_secs(2),
         }
     }
-}
-
-/// A signature algorithm for tokens (RFC 7518 §3.1, RFC 8037 §3.1).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum JwtAlgorithm {
-    Rs256,
-    Es256,
-    EdDsa,
-    Hs256,
 }
 
 /// Forward auth: an HTTP service authorizes each request. A 2xx response allows the request; any other response is sent

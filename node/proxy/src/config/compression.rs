@@ -1,5 +1,7 @@
 //! Response compression settings.
 
+pub use flotilla_spec::ContentCoding;
+
 /// Compression of responses for clients that accept it. Only complete responses of the listed types that
 /// have no other content coding are compressed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,29 +25,6 @@ impl Default for CompressionConfig {
             codings: ContentCoding::ALL.to_vec(),
             bytes_min: 1024,
             types: types.map(str::to_owned).to_vec(),
-        }
-    }
-}
-
-/// A content coding for compressing responses (RFC 9110 §8.4.1).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ContentCoding {
-    Zstd,
-    Brotli,
-    Gzip,
-}
-
-impl ContentCoding {
-    /// All codings, in the default order of preference: in the same time, zstd compresses text better than gzip, and
-    /// gzip better than Brotli.
-    pub const ALL: [Self; 3] = [Self::Zstd, Self::Gzip, Self::Brotli];
-
-    /// Returns the coding's name in `Content-Encoding`.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Zstd => "zstd",
-            Self::Brotli => "br",
-            Self::Gzip => "gzip",
         }
     }
 }

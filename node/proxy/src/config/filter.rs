@@ -6,6 +6,8 @@ use bytes::Bytes;
 use flotilla_filter::PluginOptions;
 use sha2::{Digest as _, Sha256};
 
+pub use flotilla_spec::FilterFailure;
+
 /// A filter of an app: a WebAssembly module that implements the proxy-wasm 0.2 ABI, as Envoy's filters do.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FilterConfig {
@@ -19,16 +21,6 @@ pub struct FilterConfig {
     pub timeout: Duration,
     /// Memory limit of the module on each worker, in bytes.
     pub max_memory_bytes: u64,
-}
-
-/// How a request is handled when its filter fails.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum FilterFailure {
-    /// Fail closed: the request gets a 500 response.
-    #[default]
-    Closed,
-    /// Fail open: the request continues without the failed filter.
-    Open,
 }
 
 /// The WebAssembly binary of a filter, and the options that it is started with. Binaries are compared by digest.

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+pub use flotilla_spec::RateKey;
+
 /// Timeouts of an app. `Duration::ZERO` turns a timeout off.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timeouts {
@@ -135,15 +137,4 @@ impl Default for RateConfig {
             max_keys: 65_536,
         }
     }
-}
-
-/// What identifies a client for a rate limit.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RateKey {
-    /// The client address. IPv6 addresses are grouped by their /64 prefix.
-    ClientIp,
-    /// The value of the header with this lower-case name. Requests without it are keyed by client address.
-    Header(String),
-    /// Name of the route, so that all its clients share one limit.
-    Route,
 }

@@ -2,6 +2,8 @@
 
 use std::{path::PathBuf, sync::Arc};
 
+pub use flotilla_spec::LogFormat;
+
 /// The access log of an app: a line for each HTTP request, and one at the end of each TCP session.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LogConfig {
@@ -32,19 +34,6 @@ impl Default for LogConfig {
             node: "".into(),
         }
     }
-}
-
-/// Format of access log lines.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum LogFormat {
-    #[default]
-    Json,
-    /// `key=value` pairs.
-    Logfmt,
-    /// Common Log Format of web servers.
-    Common,
-    /// [`LogFormat::Common`] followed by `Referer` and `User-Agent`.
-    Combined,
 }
 
 /// Destination of the lines of an access log.

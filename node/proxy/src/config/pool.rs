@@ -4,6 +4,11 @@ use std::{path::PathBuf, time::Duration};
 
 use super::{CertificateSource, ProxyVersion, TcpKeepalive};
 
+pub use flotilla_spec::{
+    Breaker as BreakerConfig, Family, HashOn, Outlier as OutlierConfig, Resolve as ResolveConfig,
+    ResolveMode, Target as TargetConfig, UpstreamProtocol,
+};
+
 /// A group of targets, and how traffic is balanced across them.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PoolConfig {
@@ -65,17 +70,6 @@ impl Default for PoolConfig {
     }
 }
 
-/// Version of HTTP for requests to endpoints.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum UpstreamProtocol {
-    /// With TLS, the version that is negotiated. Without it, HTTP/2 for gRPC and HTTP/1.1 for everything else.
-    /// Protocol upgrades (WebSockets) always use HTTP/1.1.
-    #[default]
-    Auto,
-    Http1,
-    Http2,
-}
-
 /// Settings for TLS between the proxy and endpoints.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UpstreamTls {
@@ -85,27 +79,6 @@ pub struct UpstreamTls {
     pub ca: PathBuf,
     /// Client certificate for endpoints that request one (mTLS).
     pub identity: Option<CertificateSource>,
-}
-
-/// One target of a pool. A host name may resolve to several endpoints.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TargetConfig {
-    /// Address in one of the forms `host:port`, `1.2.3.4:port`, `[::1]:port`, `srv:_service._proto.name`,
-    /// `unix:/path`.
-    pub address: String,
-    /// Share of the pool's traffic, relative to the other targets; 0 = none.
-    pub weight: u32,
-    /// Zone of the target, compared with [`super::ProxyConfig::zone`].
-    pub zone: Option<String>,
-    /// Whether the target takes traffic only while too few of the others are available.
-    pub backup: bool,
-}
-
-impl TargetConfig {
-    /// Returns a target with this address and weight, and defaults for everything else.
-    pub fn new(address: impl Into<String>, weight: u32) -> Self {
-        Self { address: address.into(), weight, zone: None, backup: false }
-    }
 }
 
 /// How sessions and requests are balanced across the endpoints of a pool.
@@ -134,103 +107,6 @@ impl Default for BalanceConfig {
             panic_threshold: 0,
         }
     }
-}
-
-/// Outlier detection: ejects endpoints that fail real sessions and requests. A failure is a connect error, a timeout, a
-/// reset, or a 502, 503 or 504 response. Applies with and without health checks.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct OutlierConfig {
-    /// Number of consecutive failures, across all workers, that eject an endpoint; 0 = off.
-    pub consecutive_failures: u32,
-    /// How long the first ejection lasts. Each consecutive ejection lasts longer, up to five minutes.
-    pub ejection: Duration,
-    /// Maximum percentage of the endpoints that may be ejected at the same time. At least one always remains.
-    pub max_ejected: u32,
-}
-
-impl Default for OutlierConfig {
-    fn default() -> Self {
-        Self { consecutive_failures: 5, ejection: Duration::from_secs(30), max_ejected: 50 }
-    }
-}
-
-/// Circuit breaker: an endpoint gets no traffic for a while after too many errors. Errors are the failures of
-/// [`OutlierConfig`] and every 5xx.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BreakerConfig {
-    /// Error percentage at which the breaker opens and the endpoint gets no more traffic.
-    pub error_percent: u32,
-    /// Time over which errors are counted, in ten buckets.
-    pub window: Duration,
-    /// Minimum number of requests in the window before the breaker can open.
-    pub min_requests: u32,
-    /// How long the breaker stays open before it lets a few trial requests through.
-    pub open_for: Duration,
-}
-
-impl Default for BreakerConfig {
-    fn default() -> Self {
-        Self {
-            error_percent: 50,
-            window: Duration::from_secs(10),
-            min_requests: 20,
-            open_for: Duration::from_secs(5),
-        }
-    }
-}
-
-/// The part of a request that is used as the hash key. TCP sessions are always hashed by client address.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum HashOn {
-    ClientIp,
-    /// Value of the header with this lower-case name. Requests without it are distributed at random.
-    Header(String),
-    /// Value of the cookie with this name. Requests without it are distributed at random.
-    Cookie(String),
-    /// Path of the request, without the query.
-    Path,
-}
-
-/// How the host names of targets are resolved.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ResolveConfig {
-    pub mode: ResolveMode,
-    pub family: Family,
-    /// Minimum time that a DNS answer is cached, even if its TTL is shorter.
-    pub min_ttl: Duration,
-    /// Maximum time that a DNS answer is cached, even if its TTL is longer.
-    pub max_ttl: Duration,
-    /// How long the last successful DNS answer stays in use while resolution fails.
-    pub stale: Duration,
-}
-
-impl Default for ResolveConfig {
-    fn default() -> Self {
-        Self {
-            mode: ResolveMode::All,
-            family: Family::Any,
-            min_ttl: Duration::from_secs(1),
-            max_ttl: Duration::from_secs(60),
-            stale: Duration::from_secs(600),
-        }
-    }
-}
-
-/// Which of the addresses of a host name are used.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ResolveMode {
-    /// Every address is an endpoint of its own.
-    All,
-    /// The name is treated as a single host, reached through one address of each family.
-    First,
-}
-
-/// Address families that are resolved.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Family {
-    Any,
-    V4,
-    V6,
 }
 
 /// Health checks of endpoints.

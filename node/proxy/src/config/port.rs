@@ -11,6 +11,8 @@ use ipnet::IpNet;
 
 use crate::certificate::{select::Request, store::Store};
 
+pub use flotilla_spec::{ProxyMode as ProxyProtocol, TcpKeepalive, TlsVersion};
+
 /// Protocol that clients speak on a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Protocol {
@@ -146,19 +148,6 @@ impl Default for SocketOptions {
     }
 }
 
-/// Whether connections to a port begin with a PROXY header.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum ProxyProtocol {
-    /// No PROXY header is read.
-    #[default]
-    Off,
-    /// Connections from trusted proxies may begin with a PROXY header, so that a load balancer can enable it without
-    /// downtime. PROXY headers from other peers are not parsed.
-    Accept,
-    /// Every connection must begin with a PROXY header, and only trusted proxies may connect.
-    Require,
-}
-
 /// Settings for TLS that the proxy terminates.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TlsConfig {
@@ -201,47 +190,6 @@ pub enum CertificateSource {
     /// For each host, the best certificate in a store for `request`, selected during the handshake. `hosts` are in
     /// lower case and may be wildcards; with [`Request::Any`], other server names are looked up as well.
     ByHost { store: Store, request: Request, hosts: Arc<[String]> },
-}
-
-/// A version of TLS.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum TlsVersion {
-    #[default]
-    V12,
-    V13,
-}
-
-/// TCP keepalive probes; an `idle` of zero turns them off.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct TcpKeepalive {
-    /// How long a connection must be idle before the first probe.
-    pub idle: Duration,
-    /// Time between two probes; zero = the kernel's default.
-    pub interval: Duration,
-    /// Number of unanswered probes after which the connection is closed; 0 = the kernel's default.
-    pub count: u32,
-}
-
-impl TcpKeepalive {
-    /// Converts the settings for `socket2`; `None` = off. The kernel rejects zeroes, so a zero value keeps the kernel's
-    /// default.
-    pub(crate) fn to_socket2(&self) -> Option<socket2::TcpKeepalive> {
-        let TcpKeepalive { idle, interval, count } = *self;
-        if idle.is_zero() {
-            return None;
-        }
-        let mut keepalive = socket2::TcpKeepalive::new().with_time(idle);
-        if !interval.is_zero() {
-            keepalive = keepalive.with_interval(interval);
-        }
-        Some(if count == 0 { keepalive } else { keepalive.with_retries(count) })
-    }
-}
-
-impl Default for TcpKeepalive {
-    fn default() -> Self {
-        Self { idle: Duration::from_secs(10), interval: Duration::from_secs(75), count: 9 }
-    }
 }
 
 /// Version of the PROXY protocol.

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+pub use flotilla_spec::{Hedge as HedgeConfig, RetryMethods, RetryOn};
+
 /// Retry policy for HTTP requests. A request is never retried once any part of a response was sent to the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RetryConfig {
@@ -35,40 +37,4 @@ impl Default for RetryConfig {
             hedge: None,
         }
     }
-}
-
-/// Hedging: a request that waits too long is sent to another endpoint as well. Applies only to idempotent requests
-/// without a body.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HedgeConfig {
-    /// How long to wait for a response head before each hedged request to another endpoint.
-    pub after: Duration,
-    /// Maximum number of hedged requests in addition to the original one.
-    pub max: u32,
-}
-
-/// A kind of failure after which a request may be retried.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RetryOn {
-    /// No endpoint could be reached.
-    Connect,
-    /// An HTTP/2 endpoint refused the stream without processing the request.
-    RefusedStream,
-    /// The endpoint closed the connection before it sent a response.
-    Reset,
-    /// No response arrived in time.
-    Timeout,
-    /// The endpoint responded with 502, 503 or 504.
-    GatewayError,
-    /// The endpoint responded with any 5xx.
-    ServerError,
-    /// The endpoint responded with this status code.
-    Status(u16),
-}
-
-/// Which requests may be retried even though an endpoint may have processed them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RetryMethods {
-    Idempotent,
-    All,
 }

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use super::HashOn;
 
+pub use flotilla_spec::ValueMatch as StringMatch;
+
 /// One route for HTTP requests. It matches a request that meets all of its conditions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RouteConfig {
@@ -57,16 +59,6 @@ pub enum PathMatch {
 pub struct ValueMatch {
     pub name: String,
     pub value: StringMatch,
-}
-
-/// Condition on the value of a header or query parameter.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StringMatch {
-    Exact(String),
-    /// `true`: the header or parameter is present, with any value. `false`: it is absent.
-    Present(bool),
-    /// The regular expression matches anywhere in the value, unless it is anchored.
-    Regex(String),
 }
 
 /// Destination of the requests that a route matches.

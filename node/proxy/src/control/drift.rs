@@ -121,6 +121,7 @@ impl ControlState {
     }
 
     /// Test hook: routes a port to another generation of its app without updating the rest of the state.
+    #[cfg(feature = "test-hooks")]
     pub(crate) fn inject_wrong_generation(&self, key: PortKey, app: &str, number: u64) -> bool {
         let owner = self.ports.get(&key).and_then(|port| port.owner(app));
         let (Some(owner), Some(entry)) = (owner, self.entry(app, number)) else { return false };

@@ -316,6 +316,15 @@ fn decoded_bytes(path: &str) -> impl Iterator<Item = (u8, usize)> {
     std::iter::from_fn(move || next_byte(rest).inspect(|(_, len)| rest = &rest[*len..]))
 }
 
+/// Decodes a form-urlencoded value: `%20` and `+` are spaces. A `%` that does not start an escape is kept.
+pub(crate) fn form_decoded(mut rest: &[u8]) -> impl Iterator<Item = u8> + '_ {
+    std::iter::from_fn(move || {
+        let (byte, length) = next_byte(rest)?;
+        rest = &rest[length..];
+        Some(if (byte, length) == (b'+', 1) { b' ' } else { byte })
+    })
+}
+
 fn next_byte(text: &[u8]) -> Option<(u8, usize)> {
     let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
     match *text {

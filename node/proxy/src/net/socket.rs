@@ -148,7 +148,7 @@ impl PortSockets {
             }
             set_buffers(socket, *receive_buffer, *send_buffer)?;
             socket.set_tcp_nodelay(*nodelay)?;
-            match keepalive.as_ref().and_then(TcpKeepalive::to_socket2) {
+            match keepalive.as_ref().and_then(socket_keepalive) {
                 Some(keepalive) => socket.set_tcp_keepalive(&keepalive)?,
                 None => socket.set_keepalive(false)?,
             }
@@ -333,6 +333,20 @@ fn open(key: PortKey, reuse_port: bool) -> io::Result<Socket> {
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
     Ok(socket)
+}
+
+/// Converts the settings for `socket2`; `None` = off. The kernel rejects zeroes, so a zero value keeps the kernel's
+/// default.
+pub(crate) fn socket_keepalive(keepalive: &TcpKeepalive) -> Option<socket2::TcpKeepalive> {
+    let TcpKeepalive { idle, interval, count } = *keepalive;
+    if idle.is_zero() {
+        return None;
+    }
+    let mut keepalive = socket2::TcpKeepalive::new().with_time(idle);
+    if !interval.is_zero() {
+        keepalive = keepalive.with_interval(interval);
+    }
+    Some(if count == 0 { keepalive } else { keepalive.with_retries(count) })
 }
 
 #[cfg(test)]

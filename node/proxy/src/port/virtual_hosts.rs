@@ -115,7 +115,7 @@ impl SharedSettings<'_> {
     /// Returns the reason why two apps cannot share a port even temporarily; `None` if they can.
     pub(crate) fn conflict(&self, other: &SharedSettings<'_>) -> Option<&'static str> {
         if self.protocol != other.protocol {
-            return Some("one speaks HTTP there and the other TCP");
+            return Some("one uses HTTP and the other TCP");
         }
         (self.has_tls != other.has_tls).then_some("one terminates TLS there and the other does not")
     }
@@ -126,10 +126,10 @@ impl SharedSettings<'_> {
             return Some(reason);
         }
         if self.socket != other.socket {
-            return Some("their `socket` options there differ");
+            return Some("their `socket` options differ");
         }
         if self.proxy_protocol != other.proxy_protocol || self.trusted_proxies != other.trusted_proxies {
-            return Some("they differ in `proxy_protocol` or `trusted_proxies` there");
+            return Some("they differ in `proxy_protocol` or `trusted_proxies`");
         }
         None
     }

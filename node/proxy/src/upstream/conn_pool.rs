@@ -15,7 +15,7 @@ use std::{
 use crate::{
     config::{CheckKind, PoolConfig, TcpKeepalive, UpstreamProtocol},
     metrics::{AppMetrics, TargetDetailMetrics, TargetMetrics},
-    net::{address::Address, stream::Stream},
+    net::{address::Address, socket::socket_keepalive, stream::Stream},
     runtime::clock::millis,
     services::Services,
     tls::upstream::UpstreamTransport,
@@ -197,7 +197,7 @@ impl LocalEndpoint {
     /// Returns the TCP keepalive settings for the endpoint's sockets; `None` if disabled or for a Unix socket.
     pub(crate) fn keepalive(&self) -> Option<socket2::TcpKeepalive> {
         match self.address {
-            Address::Inet(_) => self.settings.keepalive.to_socket2(),
+            Address::Inet(_) => socket_keepalive(&self.settings.keepalive),
             Address::Unix(_) => None,
         }
     }

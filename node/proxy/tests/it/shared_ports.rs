@@ -115,7 +115,7 @@ async fn a_conflict_between_two_apps_is_rejected_with_its_reason() {
     );
     let mut tcp = new_app("b", &["b.test"]);
     tcp.ports[0].protocol = Tcp;
-    assert!(conflict_error(&proxy, tcp).await.ends_with("one speaks HTTP there and the other TCP"));
+    assert!(conflict_error(&proxy, tcp).await.ends_with("one uses HTTP and the other TCP"));
     let ca = TestCa::new();
     ca.issue("b", &["b.test"]);
     let mut secure = new_app("b", &["b.test"]);

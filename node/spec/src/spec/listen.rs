@@ -131,7 +131,7 @@ pub enum ClientAuth {
 }
 
 /// A version of TLS.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, PartialOrd, Ord, Hash)]
 pub enum TlsVersion {
     #[default]
     #[serde(rename = "1.2")]
@@ -141,7 +141,7 @@ pub enum TlsVersion {
 }
 
 /// Whether connections to a port begin with a PROXY header.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, PartialOrd, Ord, Hash)]
 #[serde(rename_all = "snake_case")]
 pub enum ProxyMode {
     /// No PROXY header is expected.

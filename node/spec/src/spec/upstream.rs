@@ -67,7 +67,7 @@ pub enum SendProxy {
 }
 
 /// TCP keepalive probes.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, PartialOrd, Ord, Hash)]
 #[serde(default, deny_unknown_fields)]
 pub struct TcpKeepalive {
     /// How long a connection must be idle before the first probe.

@@ -3,6 +3,7 @@
 use std::{future::Future, path::PathBuf, pin::Pin, time::Duration};
 
 use bytes::Bytes;
+use flotilla_proxy::upstream::one_shot::{self, ResponseBody};
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::{
     Request, Response,
@@ -31,13 +32,6 @@ struct ContainerSummary {
     id: String,
 }
 
-/// A response whose body has not been read yet, with the connection that must be polled to receive it.
-struct StreamingResponse {
-    response: Response<Incoming>,
-    connection: Pin<Box<dyn Future<Output = ()> + Send>>,
-    _sender: SendRequest<Empty<Bytes>>,
-}
-
 impl Engine {
     pub(super) fn new(socket: PathBuf) -> Self {
         Self { socket }
@@ -62,24 +56,21 @@ impl Engine {
         let path = format!("/events?filters={}", percent_encode(&filter));
         let streaming =
             timeout(RESPONSE_TIMEOUT, self.send_get(&path)).await.map_err(|_| self.timeout_error())??;
-        if streaming.response.status() != 200 {
-            return Err(format!("{} returned {}", self.socket.display(), streaming.response.status()));
+        if streaming.status() != 200 {
+            return Err(format!("{} returned {}", self.socket.display(), streaming.status()));
         }
         Ok(EventStream(streaming))
     }
 
     async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, String> {
         let read = async {
-            let StreamingResponse { response, connection, _sender } = self.send_get(path).await?;
+            let response = self.send_get(path).await?;
             let status = response.status();
-            let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect();
-            let mut body = std::pin::pin!(body);
-            // The connection makes progress only while it is polled, and may finish before the body has been read.
-            let body = tokio::select! {
-                body = &mut body => body,
-                () = connection => body.await,
-            };
-            let body = body.map_err(|error| self.request_error(&error))?.to_bytes();
+            let body = response
+                .into_body()
+                .read_to_end(RESPONSE_BYTES_MAX)
+                .await
+                .map_err(|error| self.request_error(&error))?;
             match status.as_u16() {
                 200 => serde_json::from_slice(&body).map(Some).map_err(|error| self.request_error(&error)),
                 404 => Ok(None),
@@ -93,21 +84,11 @@ impl Engine {
         timeout(RESPONSE_TIMEOUT, read).await.map_err(|_| self.timeout_error())?
     }
 
-    async fn send_get(&self, path: &str) -> Result<StreamingResponse, String> {
+    async fn send_get(&self, path: &str) -> Result<Response<ResponseBody>, String> {
         let stream = UnixStream::connect(&self.socket).await.map_err(|error| self.request_error(&error))?;
-        let (mut sender, connection) =
-            http1::handshake(TokioIo::new(stream)).await.map_err(|error| self.request_error(&error))?;
-        let mut connection: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(async {
-            // Connection errors surface through the response or its body.
-            let _ended = connection.await;
-        });
         let request = Request::get(path).header("Host", "docker").body(Empty::new());
-        let response = sender.send_request(request.map_err(|error| self.request_error(&error))?);
-        let response = tokio::select! {
-            response = response => response.map_err(|error| self.request_error(&error))?,
-            () = &mut connection => return Err(format!("{} closed the connection", self.socket.display())),
-        };
-        Ok(StreamingResponse { response, connection, _sender: sender })
+        let request = request.map_err(|error| self.request_error(&error))?;
+        one_shot::send(stream, request).await.map_err(|error| self.request_error(&error))
     }
 
     fn request_error(&self, error: &dyn std::fmt::Display) -> String {
@@ -120,18 +101,13 @@ impl Engine {
 }
 
 /// The engine's stream of container events.
-pub(super) struct EventStream(StreamingResponse);
+pub(super) struct EventStream(Response<ResponseBody>);
 
 impl EventStream {
     /// Waits for the next relevant event. Returns false if the stream has ended.
     pub(super) async fn wait_for_event(&mut self) -> bool {
-        let StreamingResponse { response, connection, .. } = &mut self.0;
         loop {
-            let next_frame = tokio::select! {
-                next_frame = response.body_mut().frame() => next_frame,
-                () = &mut *connection => return false,
-            };
-            let Some(Ok(frame)) = next_frame else { return false };
+            let Some(Ok(frame)) = self.0.body_mut().frame().await else { return false };
             // Ignore `exec_*` events: health checks generate them constantly, and they do not change a container's state.
             let is_relevant = |text: &Bytes| {
                 String::from_utf8_lossy(text)
@@ -147,9 +123,5 @@ impl EventStream {
 
 /// Serializes a value as JSON and percent-encodes it for a query string (RFC 3986 §2.1).
 fn percent_encode(value: &Value) -> String {
-    let byte = |byte: u8| match byte.is_ascii_alphanumeric() {
-        true => char::from(byte).to_string(),
-        false => format!("%{byte:02X}"),
-    };
-    value.to_string().bytes().map(byte).collect()
+    percent_encoding::utf8_percent_encode(&value.to_string(), percent_encoding::NON_ALPHANUMERIC).to_string()
 }

@@ -9,6 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use flotilla_proxy::upstream::one_shot;
 use flotilla_spec::{Probe, ProbeType};
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::{Request, client::conn::http1, header};
@@ -68,30 +69,21 @@ async fn http(probe: &Probe, address: SocketAddr) -> Result<(), String> {
         .body(Empty::<Bytes>::new())
         .map_err(|err| format!("failed to build a request for `{}` on `{host}`: {err}", probe.path))?;
     let stream = connect(address).await?;
-    let (mut sender, connection) =
-        http1::handshake(TokioIo::new(stream)).await.map_err(|err| describe_http_error(&err))?;
-    let response = async {
-        let (head, body) =
-            sender.send_request(request).await.map_err(|err| describe_http_error(&err))?.into_parts();
-        let status = head.status.as_u16();
-        if !probe.expect.iter().any(|&(from, to)| (from..=to).contains(&status)) {
-            return Err(format!("HTTP {status}, expected {}", format_ranges(&probe.expect)));
-        }
-        if probe.body.is_empty() {
-            return Ok(());
-        }
-        let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
-        let body =
-            body.map_err(|err| format!("HTTP {status}, but failed to read the body: {err}"))?.to_bytes();
-        check_contains(&body, &probe.body)
-    };
-    tokio::pin!(connection, response);
-    // The connection makes progress only while it is polled. If it ends first, the response future completes on its
-    // next poll.
-    tokio::select! {
-        response = &mut response => response,
-        _ended = &mut connection => response.await,
+    let response = one_shot::send(stream, request).await.map_err(|err| describe_http_error(&err))?;
+    let status = response.status().as_u16();
+    if !probe.expect.iter().any(|&(from, to)| (from..=to).contains(&status)) {
+        return Err(format!("HTTP {status}, expected {}", format_ranges(&probe.expect)));
     }
+    // Like a TCP probe, this searches the start of a longer body.
+    let (mut body, mut received) = (response.into_body(), Vec::new());
+    while received.len() < RESPONSE_BYTES_MAX
+        && check_contains(&received, &probe.body).is_err()
+        && let Some(frame) = body.frame().await
+    {
+        let frame = frame.map_err(|err| format!("HTTP {status}, but failed to read the body: {err}"))?;
+        received.extend(frame.data_ref().into_iter().flatten());
+    }
+    check_contains(&received, &probe.body)
 }
 
 async fn tcp(probe: &Probe, address: SocketAddr) -> Result<(), String> {

@@ -3,7 +3,7 @@
 use flotilla_proxy::config as proxy;
 use flotilla_spec as spec;
 
-use super::{NodeSettings, accepts_any, file, path, resolve, target, upstream_tls};
+use super::{NodeSettings, accepts_any, file, path, upstream_tls};
 
 /// Name of the pool for forward auth. Pool names in a spec cannot contain a colon, so it cannot collide with them.
 const FORWARD_POOL: &str = "access:forward";
@@ -33,8 +33,8 @@ pub(super) fn access(access: &spec::Access, settings: &NodeSettings) -> proxy::A
 /// the app's own targets.
 pub(super) fn pools(app: &spec::AppSpec, settings: &NodeSettings) -> Vec<(String, proxy::PoolConfig)> {
     let pool = |targets: &[spec::Target], tls: Option<&spec::UpstreamTls>| proxy::PoolConfig {
-        targets: targets.iter().map(target).collect(),
-        resolve: resolve(&app.resolve),
+        targets: targets.to_vec(),
+        resolve: app.resolve.clone(),
         tls: tls.and_then(|tls| upstream_tls(tls, settings)),
         accepts_any_certificate: accepts_any(tls),
         ..proxy::PoolConfig::default()
@@ -62,19 +62,13 @@ fn basic(basic: &spec::Basic, settings: &NodeSettings) -> proxy::BasicConfig {
 }
 
 fn jwt(jwt: &spec::Jwt, settings: &NodeSettings) -> proxy::JwtConfig {
-    let algorithm = |algorithm: &spec::JwtAlgorithm| match algorithm {
-        spec::JwtAlgorithm::Rs256 => proxy::JwtAlgorithm::Rs256,
-        spec::JwtAlgorithm::Es256 => proxy::JwtAlgorithm::Es256,
-        spec::JwtAlgorithm::EdDsa => proxy::JwtAlgorithm::EdDsa,
-        spec::JwtAlgorithm::Hs256 => proxy::JwtAlgorithm::Hs256,
-    };
     proxy::JwtConfig {
         // A path or a URL.
         jwks: path(&jwt.jwks, settings).to_string_lossy().into_owned(),
         ca: jwt.ca.as_ref().map(|ca| file(ca, settings)),
         issuer: jwt.issuer.clone(),
         audience: jwt.audience.clone(),
-        algorithms: jwt.algorithms.iter().map(algorithm).collect(),
+        algorithms: jwt.algorithms.clone(),
         header: jwt.header.to_ascii_lowercase(),
         leeway: jwt.leeway,
         refresh: jwt.refresh,

@@ -13,12 +13,7 @@ pub(super) fn translate(log: &spec::Log, settings: &NodeSettings) -> Arc<proxy::
         proxy::LogField::ALL.iter().copied().find(|known| known.name() == field.name())
     };
     Arc::new(proxy::LogConfig {
-        format: match format {
-            spec::LogFormat::Json => proxy::LogFormat::Json,
-            spec::LogFormat::Logfmt => proxy::LogFormat::Logfmt,
-            spec::LogFormat::Common => proxy::LogFormat::Common,
-            spec::LogFormat::Combined => proxy::LogFormat::Combined,
-        },
+        format: *format,
         to: match output {
             spec::LogOutput::Stdout => proxy::LogTo::Stdout,
             spec::LogOutput::Journal => proxy::LogTo::Journal,

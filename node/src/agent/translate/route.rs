@@ -125,11 +125,7 @@ fn translate(route: &spec::Route) -> proxy::RouteConfig {
 fn values(values: &BTreeMap<String, spec::ValueMatch>) -> Vec<proxy::ValueMatch> {
     let one = |(name, value): (&String, &spec::ValueMatch)| proxy::ValueMatch {
         name: name.clone(),
-        value: match value {
-            spec::ValueMatch::Exact(value) => proxy::StringMatch::Exact(value.clone()),
-            spec::ValueMatch::Present(is_present) => proxy::StringMatch::Present(*is_present),
-            spec::ValueMatch::Regex(pattern) => proxy::StringMatch::Regex(pattern.clone()),
-        },
+        value: value.clone(),
     };
     values.iter().map(one).collect()
 }

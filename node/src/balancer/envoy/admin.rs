@@ -6,16 +6,22 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
+use http::{Request, header};
+use http_body_util::Empty;
 use serde::Deserialize;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
 };
 
-use crate::balancer::status::{ObservedState, Server};
+use crate::{
+    balancer::status::{ObservedState, Server},
+    host::http_client,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(2);
-const RESPONSE_BYTES_MAX: u64 = 32 << 20;
+const RESPONSE_BYTES_MAX: usize = 32 << 20;
 
 /// The hosts of each service, with their state in Envoy.
 pub(super) type Clusters = BTreeMap<String, BTreeMap<SocketAddr, ObservedState>>;
@@ -28,42 +34,12 @@ pub(super) async fn fetch_clusters(address: &str) -> Result<Clusters, String> {
     }
 }
 
-/// Fetches the body of `/clusters`. Envoy responds with either a content length or chunked encoding; the request has
-/// `connection: close`, so both can be read to EOF.
-async fn get(address: &str) -> std::io::Result<Vec<u8>> {
-    let mut stream = TcpStream::connect(address).await?;
-    let request =
-        format!("GET /clusters?format=json HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).await?;
-    let mut response = Vec::new();
-    stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut response).await?;
-    let malformed = || std::io::Error::other("the response is not valid HTTP");
-    let end = response.windows(4).position(|window| window == b"\r\n\r\n").ok_or_else(malformed)?;
-    let head = String::from_utf8_lossy(&response[..end]).to_ascii_lowercase();
-    if !head.starts_with("http/1.1 200") {
-        return Err(std::io::Error::other(head.lines().next().unwrap_or_default().to_owned()));
-    }
-    let body = &response[end + 4..];
-    match head.contains("transfer-encoding: chunked") {
-        true => decode_chunked(body).ok_or_else(malformed),
-        false => Ok(body.to_vec()),
-    }
-}
-
-/// Decodes a chunked body (RFC 9112 §7.1); `None` if it is malformed.
-fn decode_chunked(mut rest: &[u8]) -> Option<Vec<u8>> {
-    let mut body = Vec::new();
-    loop {
-        let end = rest.windows(2).position(|window| window == b"\r\n")?;
-        let size = std::str::from_utf8(&rest[..end]).ok()?.split(';').next()?.trim();
-        let size = usize::from_str_radix(size, 16).ok()?;
-        rest = &rest[end + 2..];
-        if size == 0 {
-            return Some(body);
-        }
-        body.extend(rest.get(..size)?);
-        rest = rest.get(size + 2..)?;
-    }
+async fn get(address: &str) -> anyhow::Result<Bytes> {
+    let request = Request::get("/clusters?format=json").header(header::HOST, address).body(Empty::new())?;
+    let response =
+        http_client::exchange(TcpStream::connect(address).await?, request, RESPONSE_BYTES_MAX).await?;
+    anyhow::ensure!(response.status() == 200, "status {}", response.status());
+    Ok(response.into_body())
 }
 
 #[derive(Deserialize)]
@@ -167,14 +143,5 @@ mod tests {
         assert_eq!(observed, [ObservedState::Ready, ObservedState::Drain, ObservedState::Failing]);
         assert!(clusters["xds"].is_empty());
         parse(b"{").expect_err("truncated JSON");
-    }
-
-    #[test]
-    fn a_chunked_body_is_decoded() {
-        assert_eq!(
-            decode_chunked(b"3\r\nabc\r\nA;x=y\r\n0123456789\r\n0\r\n\r\n").unwrap(),
-            b"abc0123456789"
-        );
-        assert_eq!(decode_chunked(b"3\r\nab"), None);
     }
 }

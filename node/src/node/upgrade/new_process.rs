@@ -36,7 +36,6 @@ use crate::{
     api::context::Components,
     cluster::observed::Readiness,
     config::Config,
-    failpoints::{self, Failpoint},
     host::sockets,
 };
 
@@ -123,7 +122,8 @@ impl OldProcess {
         let apps: Vec<InheritedPort> = apps.collect();
         proxy.inherit(apps)?;
         sockets::inherit(own.into_iter().zip(sockets).collect());
-        failpoints::trigger(Failpoint::TakeOver, &BTreeMap::new(), &|| {});
+        #[cfg(feature = "test-hooks")]
+        crate::failpoints::trigger(crate::failpoints::Failpoint::TakeOver, &BTreeMap::new(), &|| {});
         if fleet.is_empty() {
             return Ok(None);
         }

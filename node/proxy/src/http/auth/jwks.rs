@@ -33,6 +33,7 @@ use crate::{
     },
     group::Membership,
     tls::upstream::{client_config_for, watched_ca_path},
+    upstream::one_shot,
 };
 
 /// Total timeout of one fetch.
@@ -334,23 +335,13 @@ where
         .header(header::CONNECTION, "close")
         .body(Empty::<Bytes>::new())
         .map_err(|error| format!("{}: {error}", RedactedUri(uri)))?;
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(failed)?;
-    let read = async {
-        let response = sender.send_request(request).await.map_err(failed)?;
-        if response.status() != 200 {
-            return Err(format!("{}: status {}", RedactedUri(uri), response.status().as_u16()));
-        }
-        let age =
-            response.headers().get(header::CACHE_CONTROL).and_then(|value| max_age(value.to_str().ok()?));
-        let body = Limited::new(response.into_body(), JWKS_BYTES_MAX).collect().await;
-        Ok((body.map_err(|error| format!("{}: {error}", RedactedUri(uri)))?.to_bytes(), age))
-    };
-    // The connection makes progress only while it is polled, and may finish before the whole body has been read.
-    let mut read = std::pin::pin!(read);
-    tokio::select! {
-        read = &mut read => read,
-        _ended = connection => read.await,
+    let response = one_shot::send(stream, request).await.map_err(failed)?;
+    if response.status() != 200 {
+        return Err(format!("{}: status {}", RedactedUri(uri), response.status().as_u16()));
     }
+    let age = response.headers().get(header::CACHE_CONTROL).and_then(|value| max_age(value.to_str().ok()?));
+    let body = response.into_body().read_to_end(JWKS_BYTES_MAX).await;
+    Ok((body.map_err(|error| format!("{}: {error}", RedactedUri(uri)))?, age))
 }
 
 /// Parses `max-age` from a `Cache-Control` value (RFC 9111 §5.2.2.1).

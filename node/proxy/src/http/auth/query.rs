@@ -2,6 +2,8 @@
 
 use std::borrow::Cow;
 
+use crate::http::path::form_decoded;
+
 /// Sets and removes parameters in the query of `target`. A parameter in `set` replaces all parameters of the same name,
 /// or is appended; then those in `remove` are removed. Names are compared after percent-decoding, so that `%74oken`
 /// does not escape the removal of `token`. Pure.
@@ -22,23 +24,9 @@ pub(super) fn update(target: &str, set: &[(String, String)], remove: &[String]) 
     if pairs.is_empty() { path.to_owned() } else { format!("{path}?{}", pairs.join("&")) }
 }
 
-/// Returns the percent-decoded name of a parameter (RFC 3986 §2.1), with `+` as a space as in form encoding.
+/// Returns the decoded name of a parameter.
 fn decoded_name(pair: &str) -> Vec<u8> {
-    let name = pair.split('=').next().unwrap_or_default().as_bytes();
-    let mut decoded = Vec::with_capacity(name.len());
-    let mut at = 0;
-    while let Some(&byte) = name.get(at) {
-        let digit = |at: usize| u8::try_from(char::from(*name.get(at)?).to_digit(16)?).ok();
-        let code = || Some(digit(at + 1)? * 16 + digit(at + 2)?);
-        let (decoded_byte, length) = match byte {
-            b'+' => (b' ', 1),
-            b'%' => code().map_or((byte, 1), |code| (code, 3)),
-            _ => (byte, 1),
-        };
-        decoded.push(decoded_byte);
-        at += length;
-    }
-    decoded
+    form_decoded(pair.split('=').next().unwrap_or_default().as_bytes()).collect()
 }
 
 /// Percent-encodes a query name or value. Existing escapes are kept, because services written for Envoy encode values

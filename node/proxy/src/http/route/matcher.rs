@@ -11,7 +11,7 @@ use crate::{
     files::SecretValue,
     http::{
         headers::{self, ClientInfo},
-        path,
+        path::{self, form_decoded},
         rewrite::EditError,
     },
     metrics::LocalCounter,
@@ -187,12 +187,13 @@ impl ValueMatcher {
     fn matches_decoded<'a>(&self, mut values: impl Iterator<Item = &'a [u8]>) -> bool {
         match &self.value {
             ValueCondition::Exact(exact) => values.any(|value| equals_decoded(value, exact)),
-            ValueCondition::Secret(secret) => values
-                .any(|value| secret.equals(value) || secret.equals(&decoded(value).collect::<Vec<u8>>())),
+            ValueCondition::Secret(secret) => values.any(|value| {
+                secret.equals(value) || secret.equals(&form_decoded(value).collect::<Vec<u8>>())
+            }),
             ValueCondition::Present | ValueCondition::Absent => self.matches(values),
             ValueCondition::Regex(pattern) => values.any(|value| {
                 pattern.is_match(value)
-                    || has_escapes(value) && pattern.is_match(&decoded(value).collect::<Vec<u8>>())
+                    || has_escapes(value) && pattern.is_match(&form_decoded(value).collect::<Vec<u8>>())
             }),
         }
     }
@@ -200,30 +201,11 @@ impl ValueMatcher {
 
 /// Whether `sent` equals `expected`, before or after percent-decoding: clients choose which characters they encode.
 fn equals_decoded(sent: &[u8], expected: &[u8]) -> bool {
-    sent == expected || has_escapes(sent) && decoded(sent).eq(expected.iter().copied())
+    sent == expected || has_escapes(sent) && form_decoded(sent).eq(expected.iter().copied())
 }
 
 fn has_escapes(sent: &[u8]) -> bool {
     memchr::memchr2(b'%', b'+', sent).is_some()
-}
-
-/// Decodes a form-urlencoded value: `%20` and `+` are spaces. A `%` that does not start an escape is kept.
-fn decoded(sent: &[u8]) -> impl Iterator<Item = u8> + '_ {
-    let digit = |byte: &u8| char::from(*byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
-    let mut rest = sent;
-    std::iter::from_fn(move || {
-        let (first, tail) = rest.split_first()?;
-        let escape = match (first, tail) {
-            (b'%', [high, low, ..]) => digit(high).zip(digit(low)),
-            _ => None,
-        };
-        rest = if escape.is_some() { &tail[2..] } else { tail };
-        Some(match (first, escape) {
-            (_, Some((high, low))) => high << 4 | low,
-            (b'+', None) => b' ',
-            (byte, None) => *byte,
-        })
-    })
 }
 
 /// The names and values of a query, as they were sent. A parameter without `=` has an empty value.

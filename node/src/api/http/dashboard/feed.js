@@ -11,7 +11,7 @@ const SINCE_MS = 300_000;
 
 /** Patterns of event messages that are highlighted as errors and as warnings. */
 const ERROR_EVENTS = /^node \S+ is down|^generation \d+ failed|has no available target|does not answer/;
-const WARNING_EVENTS = /stops where it stands|serves again|ejected|superseded|refused/;
+const WARNING_EVENTS = / paused: |^rolled back|stops where it stands|serves again|ejected|superseded|refused/;
 
 function lineItem(line) {
   const node = h("li", { "data-tone": line.tone }, h("time", { datetime: new Date(line.ms).toISOString(), title: new Date(line.ms).toLocaleString() }, formatTime(line.ms)), h("span.of", { title: line.of }, line.of), h("span.text", null, line.text));

@@ -1,0 +1,79 @@
+//! Runs a load and collects its statistics.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    exchange::{ErrorClass, ExchangeError},
+    histogram::Histogram,
+    load::{Exchange, Load},
+};
+
+/// Statistics of all exchanges of a load.
+#[derive(Debug, Default)]
+pub(super) struct LoadStats {
+    pub(super) elapsed: Duration,
+    pub(super) succeeded: u64,
+    /// Time to establish a connection.
+    pub(super) connect_latency: Histogram,
+    /// Exchange latency, from the first byte sent to the last byte received. With a fixed rate, it is measured from the
+    /// scheduled start.
+    pub(super) exchange_latency: Histogram,
+    /// Number of exchanges per target name. Exchanges with an unidentified target are not counted.
+    pub(super) targets: BTreeMap<String, u64>,
+    pub(super) errors: BTreeMap<ErrorClass, ErrorStats>,
+}
+
+/// Count and first message of the errors in one class.
+#[derive(Debug, Default)]
+pub(super) struct ErrorStats {
+    pub(super) count: u64,
+    /// Message of the first failure.
+    pub(super) example: String,
+}
+
+/// Maximum number of distinct target names to count. Only a target that makes up names reaches this limit.
+const TARGETS_MAX: usize = 10_000;
+
+impl LoadStats {
+    pub(super) async fn measure(load: &Load, stop: &CancellationToken) -> Self {
+        let (start, mut stats) = (Instant::now(), Self::default());
+        let record = |Exchange { connect_time, result, .. }| {
+            connect_time.inspect(|time| stats.connect_latency.record(*time));
+            match result {
+                Ok((time, target)) => stats.record_success(time, target),
+                Err(error) => stats.record_error(error),
+            }
+        };
+        load.run(stop, record).await;
+        Self { elapsed: start.elapsed(), ..stats }
+    }
+
+    pub(super) fn failed(&self) -> u64 {
+        self.errors.values().map(|errors| errors.count).sum()
+    }
+
+    fn record_success(&mut self, time: Duration, target: Option<String>) {
+        self.succeeded += 1;
+        self.exchange_latency.record(time);
+        if let Some(target) = target {
+            self.count_target(target);
+        }
+    }
+
+    fn record_error(&mut self, error: ExchangeError) {
+        let errors = self.errors.entry(error.class).or_default();
+        if errors.count == 0 {
+            errors.example = error.detail;
+        }
+        errors.count += 1;
+    }
+
+    fn count_target(&mut self, target: String) {
+        if self.targets.len() < TARGETS_MAX || self.targets.contains_key(&target) {
+            *self.targets.entry(target).or_default() += 1;
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! Methods that inject faults. They exist only with the feature `test-hooks`.
+
+use std::{net::IpAddr, time::Duration};
+
+use tokio::sync::oneshot;
+
+use super::{Proxy, tcp_port_key};
+use crate::event_loop::WorkerCommand;
+
+impl Proxy {
+    /// For tests of the audit: routes a port to another prepared generation of its app.
+    #[doc(hidden)]
+    pub fn inject_wrong_generation(&self, address: IpAddr, port: u16, app: &str, generation: u64) -> bool {
+        self.0.state().inject_wrong_generation(tcp_port_key(address, port), app, generation)
+    }
+
+    /// For tests of the audit: makes a worker stop accepting on a port.
+    #[doc(hidden)]
+    pub fn inject_closed_listener(&self, address: IpAddr, port: u16, worker: usize) {
+        if let Some(listener_id) = self.0.state().listener_id(tcp_port_key(address, port)) {
+            let (done, _receiver) = oneshot::channel();
+            self.0.command(worker, WorkerCommand::Close { listener_id, done });
+        }
+    }
+
+    /// For tests of the watchdog: blocks a worker for a while.
+    #[doc(hidden)]
+    pub fn stall_worker(&self, worker: usize, time: Duration) {
+        self.0.command(worker, WorkerCommand::Stall { time });
+    }
+
+    /// For tests of listener restarts: makes the accept task of a port on one worker panic.
+    #[doc(hidden)]
+    pub fn fail_listener(&self, address: IpAddr, port: u16, worker: usize) {
+        if let Some(listener_id) = self.0.state().listener_id(tcp_port_key(address, port)) {
+            self.0.command(worker, WorkerCommand::InjectAcceptPanic { listener_id });
+        }
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `inject_closed_listener`")]
+    pub fn deafen(&self, address: IpAddr, port: u16, worker: usize) {
+        self.inject_closed_listener(address, port, worker)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `inject_wrong_generation`")]
+    pub fn mislead(&self, address: IpAddr, port: u16, app: &str, generation: u64) -> bool {
+        self.inject_wrong_generation(address, port, app, generation)
+    }
+}
