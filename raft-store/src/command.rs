@@ -338,7 +338,7 @@ pub enum Outcome {
 pub enum Rejection {
     #[error("there is no app `{app}`")]
     NoSuchApp { app: AppName },
-    #[error("app `{app}` is at version {actual}, not {expected}")]
+    #[error("version conflict: app `{app}` is at version {actual}, expected {expected}")]
     VersionConflict { app: AppName, expected: u64, actual: u64 },
     #[error("port {port} is taken on node {node} by app `{owner}`")]
     PortTaken { port: u16, node: String, owner: AppName },
@@ -352,27 +352,27 @@ pub enum Rejection {
     NoPlacement { app: AppName, why: String },
     #[error("app `{app}` has no version {version} in its history")]
     NoSuchVersion { app: AppName, version: u64 },
-    #[error("node {node} is the last one of the cluster")]
+    #[error("node {node} is the last member of the cluster")]
     LastMember { node: String },
     #[error("there is no node {node}")]
     NoSuchNode { node: NodeId },
-    #[error("a node named `{name}` is a member already (id {node})")]
+    #[error("a node named `{name}` is already a member (id {node})")]
     NameTaken { name: String, node: NodeId },
     #[error("the region has {max} apps, which is the limit")]
     TooManyApps { max: usize },
-    #[error("app `{app}` has a filter whose module the fleet has not got: {module}")]
+    #[error("app `{app}` has a filter whose module was not uploaded: {module}")]
     NoModule { app: AppName, module: ModuleDigest },
     #[error("the modules of all filters have {} MiB, which is the limit", .max >> 20)]
     NoRoomForModule { max: u64 },
-    #[error("the rollout of app `{app}` cannot be told that: {why}")]
+    #[error("failed to change the rollout of app `{app}`: {why}")]
     CannotSteer { app: AppName, why: String },
-    #[error("the cluster has been initialised already (id {id})")]
+    #[error("the cluster is already initialised (id {id})")]
     AlreadyInitialised { id: ClusterId },
     #[error("the cluster has not been initialised")]
     NotInitialised,
     #[error("there is no balancer `{name}`")]
     NoSuchBalancer { name: String },
-    #[error("there is a balancer `{name}` already")]
+    #[error("balancer `{name}` already exists")]
     BalancerExists { name: String },
     #[error("{why}")]
     InvalidBalancer { why: String },
@@ -385,7 +385,7 @@ pub enum Rejection {
     #[error("{why}")]
     QuotaExceeded { why: String },
     /// Another term took control after the coordinator had proposed the command.
-    #[error("term {proposed} is over: term {current} is in control")]
+    #[error("term {proposed} has ended: the current term is {current}")]
     StaleTerm { proposed: u64, current: u64 },
     /// The state changed after the command was planned, so its preconditions no longer hold.
     ///

@@ -36,6 +36,7 @@ mod node_view;
 mod port;
 mod recover;
 mod rejoin;
+mod released_wording;
 mod restore;
 mod rollout;
 mod scale;
@@ -255,7 +256,7 @@ impl Fleet {
             }
             // The command was proposed before mTLS was enabled, or before enabling it began.
             Change::AddMember { .. } if self.trust.is_some() => {
-                Err(Rejection::Stale { why: "the cluster knows its nodes by their keys now".to_owned() })
+                Err(Rejection::Stale { why: "the cluster now identifies its nodes by their keys".to_owned() })
             }
             Change::AddMember { member } => self.add_member(at, NodeId(at.index), member),
             Change::AdmitMember { member, key, invitation } => {
@@ -403,8 +404,9 @@ impl Fleet {
         at: LogPosition,
         app: Option<&AppName>,
         node: Option<NodeId>,
-        mut message: String,
+        message: String,
     ) {
+        let mut message = self.worded_for_members(message);
         if message.len() > EVENT_BYTES_MAX {
             let end = (0..=EVENT_BYTES_MAX - '…'.len_utf8()).rev().find(|end| message.is_char_boundary(*end));
             message.truncate(end.unwrap_or(0));

@@ -118,7 +118,7 @@ impl Fleet {
                 self.orders.extend(ordered.map(|(host, _)| (host.clone(), renewal.clone())));
             }
             OrderChange::Account { account } => {
-                let issuer = self.issuer.as_mut().ok_or_else(|| stale("there is no authority"))?;
+                let issuer = self.issuer.as_mut().ok_or_else(|| stale("no ACME server is configured"))?;
                 Arc::make_mut(issuer).account = account.clone();
                 if account.is_empty() {
                     self.abandon_open_orders();
@@ -128,7 +128,7 @@ impl Fleet {
                 let existing =
                     self.orders.get(host).map(|existing| Order::clone(existing)).unwrap_or_default();
                 if existing.open.is_some() {
-                    return Err(stale(&format!("a certificate for {host} is ordered already")));
+                    return Err(stale(&format!("a certificate for {host} is already being ordered")));
                 }
                 self.orders.insert(host.clone(), Arc::new(Order { open: Some(order.clone()), ..existing }));
             }
@@ -136,7 +136,7 @@ impl Fleet {
             | OrderChange::RecordFailure { host, problem, not_before, ends } => {
                 let mut order =
                     self.orders.get(host).map(|existing| Order::clone(existing)).unwrap_or_default();
-                let mut event = format!("no certificate for {host} yet: {problem}");
+                let mut event = format!("failed to obtain a certificate for {host}: {problem}");
                 if matches!(change, OrderChange::RecordFailure { .. }) {
                     order.first_failed_at.get_or_insert(at.time);
                     if self.certificates.get(host).is_some_and(|existing| existing.origin == Origin::Ordered)
@@ -188,7 +188,7 @@ impl Fleet {
             let order = Order { open, is_asked_for: order.is_asked_for, ..Order::default() };
             self.orders.insert(host, Arc::new(order));
         }
-        self.record_event(at, None, None, format!("certificates are ordered from {}", settings.directory));
+        self.record_event(at, None, None, format!("ACME directory set to {}", settings.directory));
         let issuer = Issuer { settings: settings.clone(), account: account.unwrap_or_default() };
         self.issuer = Some(Arc::new(issuer));
     }

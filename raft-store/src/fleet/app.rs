@@ -352,14 +352,14 @@ impl Fleet {
         let summary = match &proposal.cause {
             Cause::Applied => format!("version {version} accepted"),
             Cause::RolledBackTo { version: to } => {
-                format!("version {version} accepted: back to version {to}")
+                format!("version {version} accepted: rollback to version {to}")
             }
         };
         self.record_event(
             at,
             Some(name),
             None,
-            format!("{summary}; generation {generation} prepares on {}", node_names.join(", ")),
+            format!("{summary}; preparing generation {generation} on {}", node_names.join(", ")),
         );
         self.collect_garbage(at, name);
         AppChanged { app: name.clone(), outcome, version, generation }
@@ -441,7 +441,7 @@ impl Fleet {
             self.apps.remove(app);
             self.port_reservations.remove(app);
             self.teams.remove_owner(&Object::App(app.clone()));
-            self.record_event(at, Some(app), None, format!("app {app} is gone"));
+            self.record_event(at, Some(app), None, format!("app {app} removed from all nodes"));
         }
     }
 }
@@ -488,6 +488,6 @@ fn check_restored_history(app: &AppName, version: u64, history: &[HistoryEntry])
     let is_before = history.last().map_or(0, |last| last.version) < version;
     match history.iter().all(has_ended) && in_order && is_before {
         true => Ok(()),
-        false => Err(stale("the past of an app makes no sense")),
+        false => Err(stale("the history of an app is inconsistent")),
     }
 }

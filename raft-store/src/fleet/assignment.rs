@@ -141,12 +141,12 @@ impl Fleet {
         let current = self.assignment(node, app, generation).ok_or_else(no_assignment)?.desired;
         match desired {
             Desired::Prepare | Desired::Serve => {
-                return Err(stale("only a rollout asks a node to prepare or serve"));
+                return Err(stale("only a rollout can make a node prepare or serve"));
             }
             Desired::Drain | Desired::Remove => {}
         }
         if desired <= current {
-            return Err(stale("the node is asked for that or more already"));
+            return Err(stale("the node is already assigned that state or a later one"));
         }
         // The coordinator decided this before the node was placed again.
         if current == Desired::Serve && desired == Desired::Remove {
@@ -158,7 +158,7 @@ impl Fleet {
         let is_node_draining = self.member(node).is_ok_and(|member| member.is_releasing_apps());
         let is_serving = self.apps.get(app).is_some_and(|record| record.serving == Some(generation));
         if is_serving && desired == Desired::Drain && !is_node_draining {
-            let message = format!("node {} gives generation {generation} back", self.node_name(node));
+            let message = format!("node {} is releasing generation {generation}", self.node_name(node));
             self.record_event(at, Some(app), Some(node), message);
         }
         Ok(())
@@ -174,7 +174,7 @@ impl Fleet {
     ) -> Result<(), Rejection> {
         let current = self.assignment(node, app, generation).ok_or_else(no_assignment)?.desired;
         if current != Desired::Remove {
-            return Err(stale("the node is still asked for the generation"));
+            return Err(stale("the generation is still assigned to the node"));
         }
         self.unassign(node, app, generation);
         self.collect_garbage(at, app);
@@ -239,7 +239,12 @@ impl Fleet {
             None => self.choose_ports(node, &self.generation(app, generation)?.spec)?,
         };
         let name = self.member(node)?.name.clone();
-        self.record_event(at, Some(app), Some(node), format!("node {name} gets generation {generation}"));
+        self.record_event(
+            at,
+            Some(app),
+            Some(node),
+            format!("node {name} was assigned generation {generation}"),
+        );
         self.insert_assignment(at, node, app, generation, desired, ports);
         Ok(())
     }
@@ -256,7 +261,7 @@ impl Fleet {
         let current = self.assignment(node, app, generation).ok_or_else(no_assignment)?;
         match current.desired {
             Desired::Prepare | Desired::Serve => {}
-            Desired::Drain | Desired::Remove => return Err(stale("the node gives the generation back")),
+            Desired::Drain | Desired::Remove => return Err(stale("the node is releasing the generation")),
         }
         let listen = &self.generation(app, generation)?.spec.listen;
         let mut ports = current.ports.clone();
@@ -285,8 +290,9 @@ impl Fleet {
             self.assignment(node, app, generation).map_or(Vec::new(), |current| current.ports.clone());
         let name = self.node_name(node);
         for (old, new) in old_ports.iter().zip(&ports).filter(|(old, new)| old != new) {
-            let message =
-                format!("node {name}: another process has port {old}, so generation {generation} gets {new}");
+            let message = format!(
+                "node {name}: another process uses port {old}, so generation {generation} moves to port {new}"
+            );
             self.record_event(at, Some(app), Some(node), message);
         }
         let Ok(spec) = self.generation(app, generation).map(|generation| Arc::clone(&generation.spec)) else {
@@ -442,5 +448,5 @@ pub(super) fn stale(reason: &str) -> Rejection {
 }
 
 fn no_assignment() -> Rejection {
-    stale("the node is not asked for that generation")
+    stale("that generation is not assigned to the node")
 }

@@ -34,9 +34,15 @@ impl Fleet {
         if self.audit.len() >= AUDITS_MAX {
             self.audit.pop_front();
         }
-        let refusal =
-            result.as_ref().err().map(|rejection| truncate_text(rejection.to_string())).unwrap_or_default();
-        let (who, what) = (truncate_text(who.to_owned()), truncate_text(self.describe_change(change)));
+        let refusal = result
+            .as_ref()
+            .err()
+            .map(|rejection| truncate_text(self.worded_for_members(rejection.to_string())))
+            .unwrap_or_default();
+        let (who, what) = (
+            truncate_text(who.to_owned()),
+            truncate_text(self.worded_for_members(self.describe_change(change))),
+        );
         self.audit.push_back(Arc::new(Audit { index: at.index, time: at.wall_time, who, what, refusal }));
     }
 
@@ -44,19 +50,23 @@ impl Fleet {
     fn describe_change(&self, change: &Change) -> String {
         match change {
             Change::InitCluster { name, .. } | Change::FoundCluster { name, .. } => {
-                format!("make cluster {name}")
+                format!("create cluster {name}")
             }
             Change::AddMember { member } | Change::AdmitMember { member, .. } => {
-                format!("let node {} in", member.name)
+                format!("admit node {}", member.name)
             }
             Change::ReplaceMember(change) => format!("readmit node {}", change.member.name),
             Change::ClearAlarms { ids } => format!("clear alarms {ids:?}"),
-            Change::UpdateMember { node, .. } => format!("change node {}", self.node_name(*node)),
+            Change::UpdateMember { node, .. } => format!("update node {}", self.node_name(*node)),
             Change::SetAvailability { node, availability } => {
-                format!("make node {} {}", self.node_name(*node), lowercase_debug(availability))
+                format!(
+                    "set the availability of node {} to {}",
+                    self.node_name(*node),
+                    lowercase_debug(availability)
+                )
             }
             Change::SetBallot { node, ballot } => {
-                format!("make the vote of node {} {}", self.node_name(*node), lowercase_debug(ballot))
+                format!("set the vote of node {} to {}", self.node_name(*node), lowercase_debug(ballot))
             }
             Change::DrainNode { node, leaves: false, .. } => format!("drain node {}", self.node_name(*node)),
             Change::DrainNode { node, .. } => format!("remove node {}", self.node_name(*node)),
@@ -84,28 +94,28 @@ impl Fleet {
                 match order {
                     TargetOverride::Drain => format!("drain target {target} of {app}"),
                     TargetOverride::Undrain => format!("undrain target {target} of {app}"),
-                    TargetOverride::Weigh(_) => format!("weigh target {target} of {app}"),
+                    TargetOverride::Weigh(_) => format!("set the weight of target {target} of {app}"),
                 }
             }
             Change::PutBalancer { name, .. } => format!("put balancer {name}"),
             Change::RemoveBalancer { name } => format!("remove balancer {name}"),
-            Change::Tell { source, .. } => format!("tell of the sync from {source}"),
+            Change::Tell { source, .. } => format!("report the sync from {source}"),
             Change::Trust(change) => match change {
                 TrustChange::Invite { name, .. } => format!("invite {name}"),
                 TrustChange::Uninvite { name } => format!("revoke {name}"),
-                TrustChange::PutUser { name, role, .. } => format!("make {name} {role}"),
+                TrustChange::PutUser { name, role, .. } => format!("give user {name} the role {role}"),
                 TrustChange::PutSecret { name, .. } => format!("put secret {name}"),
                 TrustChange::RemoveSecret { name } => format!("remove secret {name}"),
-                TrustChange::AddAuthority { .. } => "make a new authority".to_owned(),
+                TrustChange::AddAuthority { .. } => "rotate the cluster CA".to_owned(),
                 TrustChange::DropAuthorities | TrustChange::RetireAuthority => {
-                    "drop the authority of before".to_owned()
+                    "finish the CA rotation".to_owned()
                 }
-                TrustChange::Secure { .. } => "begin to close the cluster".to_owned(),
-                TrustChange::Certified => "call nodes over TLS alone".to_owned(),
-                TrustChange::Close => "close the cluster".to_owned(),
-                TrustChange::Reopen => "keep the cluster open".to_owned(),
+                TrustChange::Secure { .. } => "begin enabling mTLS".to_owned(),
+                TrustChange::Certified => "require TLS between nodes".to_owned(),
+                TrustChange::Close => "finish enabling mTLS".to_owned(),
+                TrustChange::Reopen => "cancel enabling mTLS".to_owned(),
                 TrustChange::RemoveUser { name } => format!("remove user {name}"),
-                TrustChange::AddKey { user, .. } => format!("give {user} a certificate"),
+                TrustChange::AddKey { user, .. } => format!("issue a client certificate to {user}"),
                 TrustChange::SetRecoveryKey { recipient } => format!("set recovery key {recipient}"),
                 TrustChange::RestoreUsers { users, .. } => {
                     format!("restore users {}", users.keys().cloned().collect::<Vec<_>>().join(", "))
@@ -119,21 +129,21 @@ impl Fleet {
                     all => format!("put {} certificates", all.len()),
                 },
                 CertificateChange::Remove { name } => format!("remove certificate {name}"),
-                CertificateChange::Found(_) => "make an authority for certificates".to_owned(),
+                CertificateChange::Found(_) => "create the internal CA".to_owned(),
                 CertificateChange::Order(change) => match change {
                     OrderChange::Issuer { settings } | OrderChange::SwitchIssuer { settings } => {
                         format!("order certificates from {}", settings.directory)
                     }
-                    OrderChange::Account { .. } => "keep an account".to_owned(),
+                    OrderChange::Account { .. } => "store the ACME account".to_owned(),
                     OrderChange::Begin { host, .. } => format!("order a certificate for {host}"),
                     OrderChange::Fail { host, .. } | OrderChange::RecordFailure { host, .. } => {
-                        format!("put the order for {host} off")
+                        format!("postpone the order for {host}")
                     }
                     OrderChange::Ask { host } => format!("renew certificate {host}"),
-                    OrderChange::Forget { host } => format!("order nothing for {host}"),
+                    OrderChange::Forget { host } => format!("cancel the order for {host}"),
                 },
             },
-            Change::Module { module, .. } => format!("bring module {module}"),
+            Change::Module { module, .. } => format!("upload module {module}"),
             Change::Team(change) => change.to_string(),
             Change::InTeam { team, change, .. } => format!("{} in team {team}", self.describe_change(change)),
             Change::By { change, .. } => self.describe_change(change),

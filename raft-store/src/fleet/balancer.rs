@@ -83,7 +83,7 @@ impl Fleet {
         self.check_balancer(name, balancer)?;
         self.deferred_balancers.remove(name);
         self.balancers.insert(name.to_owned(), Arc::new(balancer.clone()));
-        self.record_event(at, None, None, format!("balancer {name} is told where apps serve"));
+        self.record_event(at, None, None, format!("balancer {name} configured"));
         Ok(Reply::Done)
     }
 
@@ -92,7 +92,7 @@ impl Fleet {
         if self.balancers.remove(name).is_none() && !was_deferred {
             return Err(Rejection::NoSuchBalancer { name: name.to_owned() });
         }
-        self.record_event(at, None, None, format!("balancer {name} is told nothing any more"));
+        self.record_event(at, None, None, format!("balancer {name} removed"));
         Ok(Reply::Done)
     }
 
@@ -104,11 +104,11 @@ impl Fleet {
     fn check_balancer(&self, name: &str, balancer: &Balancer) -> Result<(), Rejection> {
         if AppName::parse(name).is_err() {
             return Err(invalid(format!(
-                "`{name}` is not a name: 1 to 63 of a-z, 0-9 and `-` are, not beginning or ending with `-`"
+                "invalid name `{name}`: use 1 to 63 of a-z, 0-9 and `-`, not beginning or ending with `-`"
             )));
         }
         if balancer.min_interval > Duration::from_secs(60) {
-            return Err(invalid("more than a minute between changes leaves a balancer behind".to_owned()));
+            return Err(invalid("the interval between changes must be at most one minute".to_owned()));
         }
         match &balancer.kind {
             BalancerKind::Haproxy(haproxy) => self.check_haproxy(haproxy)?,
@@ -116,7 +116,7 @@ impl Fleet {
                 self.member(*node)?;
             }
             BalancerKind::TcpCheck { .. } if balancer.apps.len() != 1 => {
-                return Err(invalid("a check port is for exactly one app".to_owned()));
+                return Err(invalid("a check port needs exactly one app".to_owned()));
             }
             BalancerKind::Envoy { admin, .. } => {
                 for address in admin {
@@ -136,7 +136,7 @@ impl Fleet {
         check_word("the name of the backend", &haproxy.backend)?;
         check_word("the prefix of the servers", &haproxy.prefix)?;
         if haproxy.options.len() > TEXT_BYTES_MAX || haproxy.options.contains(['\n', '\r', ';']) {
-            return Err(invalid("the options of a server are one line, without `;`".to_owned()));
+            return Err(invalid("server options must be one line, without `;`".to_owned()));
         }
         if !haproxy.backend.contains("{app}") {
             return Err(invalid(format!(
@@ -148,7 +148,7 @@ impl Fleet {
             Some(node) => drop(self.member(node)?.clone()),
             None if haproxy.address.starts_with('/') => {
                 return Err(invalid(
-                    "a unix socket is on one machine: say which node runs there, or give HAProxy a TCP address"
+                    "a Unix socket is reachable from one machine only: name the node that runs there, or give HAProxy a TCP address"
                         .to_owned(),
                 ));
             }
@@ -159,7 +159,7 @@ impl Fleet {
 
     fn check_balancer_port(&self, name: &str, port: u16) -> Result<(), Rejection> {
         if port == 0 {
-            return Err(invalid("a balancer cannot find port 0".to_owned()));
+            return Err(invalid("the port of a balancer must not be 0".to_owned()));
         }
         let held = self.ports.iter().find(|((_, taken), _)| taken.number == port);
         if let Some((node, app)) = held.and_then(|((node, _), owners)| Some((node, owners.apps.first()?))) {
@@ -173,7 +173,7 @@ impl Fleet {
             *other != name && balancer.kind.port() == Some(port)
         };
         match self.balancers.iter().find(has_same_port) {
-            Some((other, _)) => Err(invalid(format!("port {port} is that of balancer `{other}`"))),
+            Some((other, _)) => Err(invalid(format!("port {port} is already used by balancer `{other}`"))),
             None => Ok(()),
         }
     }

@@ -92,7 +92,7 @@ impl Fleet {
 
     pub(super) fn change_certificates(&mut self, at: LogPosition, change: &CertificateChange) -> ApplyResult {
         if self.trust.is_none() {
-            return Err(certificate_rejection("the cluster is open: it keeps no keys"));
+            return Err(certificate_rejection("the cluster is insecure (no mTLS), so it stores no keys"));
         }
         match change {
             CertificateChange::Put { name, certificate } => {
@@ -108,15 +108,15 @@ impl Fleet {
                     return Err(certificate_rejection(&format!("there is no certificate {name}")));
                 }
                 self.teams.remove_owner(&Object::Certificate(name.clone()));
-                self.record_event(at, None, None, format!("certificate {name} is gone"));
+                self.record_event(at, None, None, format!("certificate {name} removed"));
             }
             CertificateChange::Order(change) => return self.change_orders(at, change),
             CertificateChange::Found(_) if self.root.is_some() => {
-                return Err(certificate_rejection("the fleet has an authority of its own already"));
+                return Err(certificate_rejection("the fleet already has an internal CA"));
             }
             CertificateChange::Found(root) => {
                 self.root = Some(Arc::new(root.clone()));
-                self.record_event(at, None, None, "the fleet has an authority of its own".to_owned());
+                self.record_event(at, None, None, "internal CA created".to_owned());
             }
         }
         Ok(Reply::Done)
@@ -139,8 +139,8 @@ impl Fleet {
         }
         let event = match certificates {
             [] => return Ok(()),
-            [(name, _)] if added == 0 => format!("certificate {name} is replaced"),
-            [(name, _)] => format!("certificate {name} is there"),
+            [(name, _)] if added == 0 => format!("certificate {name} replaced"),
+            [(name, _)] => format!("certificate {name} added"),
             [(name, _), rest @ ..] => format!("certificate {name} and {} more are stored", rest.len()),
         };
         self.record_event(at, None, None, event);

@@ -118,8 +118,8 @@ impl Fleet {
         if before == Some(drain) {
             return Ok(Reply::Member { node });
         }
-        let purpose = if drain.leaves { "to leave the cluster" } else { "for now" };
-        let message = format!("node {} gives its traffic up {purpose}: {}", current.name, drain.phase);
+        let purpose = if drain.leaves { "to leave the cluster" } else { "temporarily" };
+        let message = format!("node {} started draining {purpose}: {}", current.name, drain.phase);
         let member =
             Member { availability: Availability::Draining, drain: Some(drain), ..Member::clone(&current) };
         self.members.insert(node, Arc::new(member));
@@ -135,9 +135,9 @@ impl Fleet {
         reason: &str,
     ) -> Result<(), Rejection> {
         let current = self.member(node)?;
-        let Some(drain) = current.drain else { return Err(stale("the node does not drain")) };
+        let Some(drain) = current.drain else { return Err(stale("the node is not draining")) };
         if drain.phase.is_over() || phase <= drain.phase {
-            return Err(stale("the drain is that far already"));
+            return Err(stale("the drain has already reached that phase"));
         }
         let suffix = if reason.is_empty() { String::new() } else { format!(": {reason}") };
         let message = format!("node {}: {phase}{suffix}", current.name);

@@ -34,8 +34,10 @@ impl Fleet {
         let name = self.member(node)?.name.clone();
         let recorded = self.absences.get(&node).copied();
         let message = match (recorded, presence) {
-            (None, Presence::Up) => return Err(stale("the node is not away")),
-            (Some(_), Presence::Down | Presence::Stopped) => return Err(stale("the node is away already")),
+            (None, Presence::Up) => return Err(stale("the node is not marked as down")),
+            (Some(_), Presence::Down | Presence::Stopped) => {
+                return Err(stale("the node is already marked as down"));
+            }
             (None, Presence::Down | Presence::Stopped) => {
                 let planned = presence == Presence::Stopped;
                 self.absences.insert(node, Absence { since: at.time, planned });

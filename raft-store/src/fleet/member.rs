@@ -136,9 +136,9 @@ impl Fleet {
         let member = Member { availability, drain: None, ..Member::clone(current) };
         self.members.insert(node, Arc::new(member));
         let message = match availability {
-            Availability::Active => "takes apps again",
-            Availability::Cordoned => "keeps its apps and gets no new ones",
-            Availability::Draining => "gives its apps back",
+            Availability::Active => "is schedulable again",
+            Availability::Cordoned => "is cordoned: it keeps its apps and gets no new ones",
+            Availability::Draining => "is releasing its apps",
             Availability::Left => "left",
         };
         self.record_event(at, None, Some(node), format!("node {name} {message}"));
@@ -164,9 +164,9 @@ impl Fleet {
         };
         if before.unwrap_or_default() != preference {
             let message = match preference {
-                VoterPreference::Open => "votes if the fleet chooses it",
-                VoterPreference::Preferred => "is to vote",
-                VoterPreference::Never => "is to have no vote",
+                VoterPreference::Open => "may be chosen as a voter",
+                VoterPreference::Preferred => "is set to be a voter",
+                VoterPreference::Never => "is set to be a learner",
             };
             self.record_event(at, None, Some(node), format!("node {name} {message}"));
         }
@@ -195,7 +195,7 @@ impl Fleet {
         self.cluster.controller = proposed;
         self.cluster.day_offset = day_offset;
         let at = LogPosition { wall_time: self.wall_time(at.time), ..at };
-        self.record_event(at, None, Some(node), format!("node {name} leads (term {term})"));
+        self.record_event(at, None, Some(node), format!("node {name} became the leader (term {term})"));
         Ok(Reply::Done)
     }
 

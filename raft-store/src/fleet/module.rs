@@ -109,7 +109,7 @@ impl Fleet {
             }
             ModuleChange::Hold => match self.modules.get_mut(&digest) {
                 Some(module) => Arc::make_mut(module).since = at.time,
-                None => return Err(stale("the module is gone")),
+                None => return Err(stale("the module has been removed")),
             },
             ModuleChange::Discard { begun } => {
                 let module = self.module_mut(digest, *begun)?;
@@ -120,10 +120,10 @@ impl Fleet {
             }
             ModuleChange::Forget { begun } => {
                 if !is_past_retention(self.module_mut(digest, *begun)?, at.time) {
-                    return Err(stale("somebody has asked for the module"));
+                    return Err(stale("the module was requested recently"));
                 }
                 if self.referenced_modules().contains(&digest) {
-                    return Err(stale("an app has the module"));
+                    return Err(stale("an app uses the module"));
                 }
                 self.modules.remove(&digest);
             }
@@ -147,13 +147,14 @@ impl Fleet {
         if offset == 0 && !self.modules.get(&digest).is_some_and(is_started) {
             self.begin_module(at, digest, size)?;
         }
-        let module = self.modules.get_mut(&digest).ok_or_else(|| stale("the module has not begun"))?;
+        let module =
+            self.modules.get_mut(&digest).ok_or_else(|| stale("the upload of the module has not begun"))?;
         let stored = module.stored();
         if module.size != size {
-            return Err(stale("the module has another size"));
+            return Err(stale("the size of the module does not match"));
         }
         if offset > stored || offset == stored && stored + part.size > size {
-            return Err(stale("the module is shorter"));
+            return Err(stale("the part lies beyond the end of the module"));
         }
         let module = Arc::make_mut(module);
         module.since = at.time;
@@ -188,7 +189,7 @@ impl Fleet {
 
     fn module_mut(&mut self, digest: ModuleDigest, begun: u64) -> Result<&mut Module, Rejection> {
         let module = self.modules.get_mut(&digest).filter(|module| module.begun == begun);
-        module.map(Arc::make_mut).ok_or_else(|| stale("the module is gone"))
+        module.map(Arc::make_mut).ok_or_else(|| stale("the module has been removed"))
     }
 
     /// Checks that the fleet has all modules of a spec.

@@ -273,11 +273,14 @@ impl Fleet {
         let claimed_conflict =
             taken.and_then(|(owners, other)| Some((owners.other_than(app)?, differ(other)?)));
         if let Some((owner, reason)) = held_conflicts.chain(claimed_conflict).next() {
-            return Err((owner.clone(), Some(format!("{reason}; make them alike, or take another port"))));
+            return Err((
+                owner.clone(),
+                Some(format!("{reason}; give them the same settings, or use another port")),
+            ));
         }
         let reject = |host: &str, owner: AppName| {
-            let help = "take it from there first, or in the same apply";
-            let reason = (!is_catch_all).then(|| format!("the host `{host}` is its already: {help}"));
+            let help = "remove it from that app first, or in the same apply";
+            let reason = (!is_catch_all).then(|| format!("that app already has the host `{host}`: {help}"));
             Err((owner, reason))
         };
         if let Some((host, owner)) = claims.taken_by_other(key, app, hosts) {

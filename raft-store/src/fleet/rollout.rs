@@ -194,11 +194,11 @@ impl Fleet {
             let step =
                 rollout.steps.get_mut(node).ok_or_else(|| stale("the node is not part of the rollout"))?;
             if to.share().is_some_and(|percent| !(1..=100).contains(&percent)) {
-                return Err(stale("a share is 1 to 100 percent"));
+                return Err(stale("a traffic share must be 1 to 100 percent"));
             }
             let is_forward = to.rank() > step.rank();
             if !is_forward && !step.restarts_bake(to) {
-                return Err(stale("the node is that far already"));
+                return Err(stale("the node has already reached that step"));
             }
             if is_forward {
                 rollout.progressed = rollout.progressed.max(at.time);
@@ -237,8 +237,10 @@ impl Fleet {
                 Step::Preparing { .. } | Step::Ready | Step::Monitoring { .. } | Step::Failed { .. } => {}
             }
         }
-        let shares = shares.iter().map(|(percent, on)| format!("takes {percent} % on {}", on.join(", ")));
-        let done = (!done.is_empty()).then(|| format!("is done on {}", done.join(", ")));
+        let shares = shares
+            .iter()
+            .map(|(percent, on)| format!("receives {percent} % of the traffic on {}", on.join(", ")));
+        let done = (!done.is_empty()).then(|| format!("fully rolled out on {}", done.join(", ")));
         let progress: Vec<String> = shares.chain(done).collect();
         let suffix = if reason.is_empty() { String::new() } else { format!(" ({reason})") };
         (!progress.is_empty()).then(|| format!("{}{suffix}", progress.join("; ")))
@@ -271,7 +273,7 @@ impl Fleet {
         }
         self.set_generation_state(app, generation, GenerationState::Serving);
         self.finish_rollout(app, generation, RolloutState::Completed);
-        self.record_event(at, Some(app), None, format!("generation {generation} serves"));
+        self.record_event(at, Some(app), None, format!("generation {generation} is serving"));
         self.collect_garbage(at, app);
         Ok(())
     }
@@ -311,9 +313,9 @@ impl Fleet {
                 self.set_rollout_state(app, generation, RolloutState::RollingBack);
                 let lost: Vec<_> = self.lost_hosts(app).into_iter().collect();
                 let lost =
-                    lost.iter().map(|(host, owner)| format!("; the host `{host}` is app {owner}'s now"));
+                    lost.iter().map(|(host, owner)| format!("; host `{host}` now belongs to app {owner}"));
                 let lost: String = lost.collect();
-                let message = format!("generation {generation} goes back to {from}: {reason}{lost}");
+                let message = format!("generation {generation} is rolling back to {from}: {reason}{lost}");
                 self.record_event(at, Some(app), None, message);
             }
             // Withdraw only this generation: anything that a superseded rollout left serving is better than serving
@@ -338,17 +340,17 @@ impl Fleet {
         let from = rollout.from.unwrap_or_default();
         if missing.is_empty() {
             self.finish_rollout(app, generation, RolloutState::RolledBack);
-            self.record_event(at, Some(app), None, format!("generation {from} serves again"));
+            self.record_event(at, Some(app), None, format!("rolled back to generation {from}"));
             return Ok(());
         }
-        let reason = format!("{}; on the way back: {missing}", rollout.reason);
+        let reason = format!("{}; during the rollback: {missing}", rollout.reason);
         self.set_reason(app, generation, &reason);
         self.finish_rollout(app, generation, RolloutState::Failed);
         self.record_event(
             at,
             Some(app),
             None,
-            format!("generation {from} serves again, but not everywhere: {missing}"),
+            format!("rolled back to generation {from}, but not on all nodes: {missing}"),
         );
         Ok(())
     }
@@ -375,7 +377,7 @@ impl Fleet {
             at,
             Some(app),
             None,
-            format!("generation {generation} stops where it stands: {reason}"),
+            format!("rollout of generation {generation} paused: {reason}"),
         );
     }
 
@@ -401,20 +403,20 @@ impl Fleet {
         match (action, rollout.state) {
             (_, RolloutState::Completed) => return reject("its last rollout has completed"),
             (_, RolloutState::RolledBack | RolloutState::Failed | RolloutState::Superseded) => {
-                return reject("its last rollout is over");
+                return reject("its last rollout has ended");
             }
             (RolloutAction::Pause, RolloutState::Progressing) => {
                 self.set_paused(at, app, generation, "paused by a user");
             }
             (RolloutAction::Pause | RolloutAction::Promote { .. }, RolloutState::RollingBack) => {
-                return reject("it is on its way back already");
+                return reject("it is already rolling back");
             }
             (RolloutAction::Promote { .. }, RolloutState::Paused) if is_rolling_back => {
-                return reject("it is on its way back already");
+                return reject("it is already rolling back");
             }
             (RolloutAction::Promote { full }, RolloutState::Progressing | RolloutState::Paused) => {
                 if !full && self.generation(app, generation)?.spec.rollout.auto_promote {
-                    return reject("it promotes itself; a full promotion skips bakes and gates");
+                    return reject("it is promoted automatically; a full promotion skips bakes and gates");
                 }
                 self.promote(at, app, generation, full);
                 self.resume_rollout(at, app, generation);
@@ -463,7 +465,7 @@ impl Fleet {
             rollout.reason.clear();
             rollout.steps.values_mut().for_each(|step| step.restart(at.time));
         }
-        self.record_event(at, Some(app), None, format!("generation {generation} goes on"));
+        self.record_event(at, Some(app), None, format!("rollout of generation {generation} resumed"));
     }
 
     /// Supersedes the app's current rollout before a later change or a delete. On nodes where the unfinished generation
@@ -530,7 +532,7 @@ impl Fleet {
         let rollout = self.rollouts.get(&(app.clone(), generation));
         let rollout = rollout.ok_or_else(|| stale("there is no such rollout"))?;
         if rollout.state != state {
-            return Err(stale("the rollout is in another state by now"));
+            return Err(stale("the state of the rollout has changed"));
         }
         Ok(rollout)
     }

@@ -71,8 +71,8 @@ impl Fleet {
         };
         if !is_unchanged {
             let message = match replicas {
-                Some(replicas) => format!("scaled to {} by hand", format_replicas(replicas)),
-                None => "scaled by its spec again".to_owned(),
+                Some(replicas) => format!("manually scaled to {}", format_replicas(replicas)),
+                None => "manual scaling removed".to_owned(),
             };
             self.set_scale(app, scale);
             self.record_event(at, Some(app), None, message);
@@ -91,11 +91,11 @@ impl Fleet {
     ) -> Result<(), Rejection> {
         let record = self.live_app(app)?;
         if record.spec.placement.autoscale.is_none() {
-            return Err(stale("the app does not scale by itself"));
+            return Err(stale("the app has no autoscaling"));
         }
         let before = record.scale;
         if before.is_some_and(|scale| scale.by == ScaledBy::User) {
-            return Err(stale("the app was scaled by hand"));
+            return Err(stale("the app was scaled manually"));
         }
         let replicas = Replicas::Count(replicas);
         let count_changed = before.is_none_or(|scale| scale.replicas != replicas);

@@ -271,7 +271,7 @@ impl Trust {
     fn rotate_data_key(&mut self, new: &NewDataKey) -> Result<(), Rejection> {
         let members = || self.nodes.iter().filter(|(_, key)| !key.data_key.is_empty()).map(|(node, _)| node);
         if !members().eq(new.wrapped.keys()) {
-            return Err(security_rejection("a node has come or gone meanwhile; try again"));
+            return Err(security_rejection("the cluster's members changed concurrently; try again"));
         }
         self.former_keys.push(new.before.clone());
         for (node, wrapped) in &new.wrapped {
@@ -300,7 +300,7 @@ impl Trust {
         invitation: &str,
         now: Timestamp,
     ) -> Result<(), Rejection> {
-        let expired = || security_rejection("the token has ended or was used");
+        let expired = || security_rejection("the token has expired or was already used");
         let entry = self.invitations.get_mut(invitation).filter(|entry| entry.is_valid(now));
         let entry = entry.ok_or_else(expired)?;
         let existing = self.users.get_mut(user).ok_or_else(expired)?;
@@ -403,7 +403,8 @@ impl Fleet {
         let mut by = String::new();
         if let Some(name) = invitation {
             let entry = trust.invitations.get_mut(name).filter(|entry| entry.is_valid(at.time));
-            let entry = entry.ok_or_else(|| security_rejection("the invitation has ended or was used"))?;
+            let entry =
+                entry.ok_or_else(|| security_rejection("the invitation has expired or was already used"))?;
             entry.uses -= 1;
             by = format!(", invited by {}", entry.by);
         }
@@ -412,22 +413,22 @@ impl Fleet {
             return Err(security_rejection(&format!("node {} has the same key", other.name)));
         }
         if key.data_key_number != trust.former_keys.len() {
-            return Err(security_rejection("the cluster has got a new key meanwhile; try again"));
+            return Err(security_rejection("the cluster's data key was rotated concurrently; try again"));
         }
         let result = self.add_member(at, NodeId(at.index), member)?;
         trust.nodes.insert(NodeId(at.index), key.clone());
         self.trust = Some(Arc::new(trust));
-        let message = format!("node {} was let in from {}{by}", member.name, member.cluster_address);
+        let message = format!("node {} admitted from {}{by}", member.name, member.cluster_address);
         self.record_event(at, None, Some(NodeId(at.index)), message);
         Ok(result)
     }
 
     fn begin_enabling_mtls(&mut self, at: LogPosition, trust: &Trust) -> ApplyResult {
         if self.trust.as_ref().is_some_and(|existing| !existing.is_open) {
-            return Err(security_rejection("the cluster is closed already"));
+            return Err(security_rejection("the cluster is already secured"));
         }
         self.trust = Some(Arc::new(trust.clone()));
-        let message = "the cluster is going to be closed: its nodes make certificates";
+        let message = "enabling mTLS: nodes are issuing their certificates";
         self.record_event(at, None, None, message.to_owned());
         Ok(Reply::Done)
     }
@@ -445,23 +446,20 @@ impl Fleet {
             TrustChange::Certified => trust.is_certified = true,
             TrustChange::Close => {
                 (trust.is_open, trust.is_certified) = (false, true);
-                self.record_event(at, None, None, "the cluster is closed".to_owned());
+                self.record_event(at, None, None, "mTLS enabled".to_owned());
             }
             TrustChange::Reopen if trust.is_open => {
                 self.trust = None;
-                self.record_event(
-                    at,
-                    None,
-                    None,
-                    "the cluster stays open: closing it was called off".to_owned(),
-                );
+                self.record_event(at, None, None, "enabling mTLS was canceled".to_owned());
                 return Ok(Reply::Done);
             }
-            TrustChange::Reopen => return Err(security_rejection("the cluster is closed, and stays so")),
+            TrustChange::Reopen => {
+                return Err(security_rejection("the cluster is secured, and mTLS cannot be disabled"));
+            }
             TrustChange::Invite { name, invitation } => {
                 trust.invitations.retain(|_, invitation| invitation.is_valid(at.time));
                 if trust.invitations.len() >= INVITATIONS_MAX {
-                    return Err(security_rejection("too many invitations are open"));
+                    return Err(security_rejection("too many invitations are pending"));
                 }
                 trust.invitations.insert(name.clone(), invitation.clone());
             }
@@ -472,13 +470,15 @@ impl Fleet {
             }
             TrustChange::AddAuthority { authority: ca, data_key } => {
                 if trust.authorities.len() >= CAS_MAX {
-                    return Err(security_rejection("the authority before this one is still believed"));
+                    return Err(security_rejection(
+                        "the previous CA is still trusted: finish that rotation first",
+                    ));
                 }
                 if let Some(data_key) = data_key {
                     trust.rotate_data_key(data_key)?;
                 }
                 trust.authorities.push(ca.clone());
-                self.record_event(at, None, None, "the cluster has a new authority".to_owned());
+                self.record_event(at, None, None, "cluster CA rotated".to_owned());
             }
             TrustChange::DropAuthorities | TrustChange::RetireAuthority => {
                 if let (TrustChange::RetireAuthority, [old, new]) = (change, trust.authorities.as_slice()) {
@@ -488,26 +488,21 @@ impl Fleet {
                 }
                 // The newest CA keeps its cross-signed certificate, for peers that were offline during the rotation.
                 trust.authorities.drain(..trust.authorities.len().saturating_sub(1));
-                self.record_event(
-                    at,
-                    None,
-                    None,
-                    "the authorities of before are not believed any more".to_owned(),
-                );
+                self.record_event(at, None, None, "previous cluster CAs are no longer trusted".to_owned());
             }
             TrustChange::PutSecret { name, sealed } => {
                 if !trust.secrets.contains_key(name) && trust.secrets.len() >= SECRETS_MAX {
                     return Err(security_rejection("there are too many secrets"));
                 }
                 trust.secrets.insert(name.clone(), sealed.clone());
-                self.record_event(at, None, None, format!("secret {name} is new"));
+                self.record_event(at, None, None, format!("secret {name} stored"));
             }
             TrustChange::RemoveSecret { name } => {
                 if trust.secrets.remove(name).is_none() {
                     return Err(security_rejection(&format!("there is no secret {name}")));
                 }
                 self.teams.remove_owner(&Object::Secret(name.clone()));
-                self.record_event(at, None, None, format!("secret {name} is gone"));
+                self.record_event(at, None, None, format!("secret {name} removed"));
             }
             TrustChange::PutUser { name, role, apps } => {
                 let keys = trust.users.get(name).map(|user| user.keys.clone()).unwrap_or_default();
@@ -515,11 +510,11 @@ impl Fleet {
                     return Err(security_rejection("there are too many users"));
                 }
                 trust.users.insert(name.clone(), User { role: *role, apps: apps.clone(), team: None, keys });
-                self.record_event(at, None, None, format!("{name} is {role}"));
+                self.record_event(at, None, None, format!("user {name} given the role {role}"));
             }
             TrustChange::RemoveUser { name } => {
                 trust.remove_user(name)?;
-                self.record_event(at, None, None, format!("{name} has no access any more"));
+                self.record_event(at, None, None, format!("user {name} removed"));
             }
             TrustChange::SetRecoveryKey { recipient } => {
                 trust.recovery_recipient = Some(recipient.clone());
@@ -533,7 +528,7 @@ impl Fleet {
             }
             TrustChange::AddKey { user, key, invitation } => {
                 trust.add_key(user, *key, invitation, at.time)?;
-                self.record_event(at, None, None, format!("{user} has a new certificate"));
+                self.record_event(at, None, None, format!("client certificate issued to {user}"));
             }
         }
         self.trust = Some(Arc::new(trust));
@@ -557,7 +552,7 @@ impl Fleet {
 
     fn require_trust(&self) -> Result<Trust, Rejection> {
         let trust = self.trust.as_ref().map(|trust| Trust::clone(trust));
-        trust.ok_or_else(|| security_rejection("the cluster is open: it keeps no keys"))
+        trust.ok_or_else(|| security_rejection("the cluster is insecure (no mTLS), so it stores no keys"))
     }
 }
 
@@ -702,12 +697,12 @@ mod tests {
         write(&mut fleet, 1, invite(1)).unwrap();
         write(&mut fleet, 2, admit("n2", 2)).unwrap();
         let error = write(&mut fleet, 3, admit("n3", 3)).unwrap_err().to_string();
-        assert_eq!(error, "the invitation has ended or was used");
+        assert_eq!(error, "the invitation has expired or was already used");
         write(&mut fleet, 4, invite(9)).unwrap();
         write(&mut fleet, 100, admit("n3", 3)).unwrap_err();
         assert_eq!(fleet.members.len(), 2);
         let message = &fleet.events.last().unwrap().message;
-        assert_eq!(message, "node n2 was let in from n2:7400, invited by ann");
+        assert_eq!(message, "node n2 admitted from n2:7400, invited by ann");
     }
 
     #[test]

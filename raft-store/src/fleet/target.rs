@@ -118,7 +118,7 @@ impl Fleet {
         let before = record.targets.get(target).copied().unwrap_or_default();
         let after = before.with_override(change, at.wall_time);
         if before == TargetSetting::default() && record.targets.len() >= TARGETS_SET_MAX {
-            return Err(stale("too many targets of the app are set by hand"));
+            return Err(stale("too many targets of the app have manual overrides"));
         }
         let changed = AppChanged {
             app: app.clone(),
@@ -135,10 +135,10 @@ impl Fleet {
                 }
             }
             let message = match change {
-                TargetOverride::Drain => "drained by hand".to_owned(),
-                TargetOverride::Undrain => "takes traffic again".to_owned(),
-                TargetOverride::Weigh(Some(weight)) => format!("has weight {weight} by hand"),
-                TargetOverride::Weigh(None) => "has the weight of its spec again".to_owned(),
+                TargetOverride::Drain => "manually drained".to_owned(),
+                TargetOverride::Undrain => "receives traffic again".to_owned(),
+                TargetOverride::Weigh(Some(weight)) => format!("weight manually set to {weight}"),
+                TargetOverride::Weigh(None) => "weight reset to that of the spec".to_owned(),
             };
             self.record_event(at, Some(app), None, format!("target {target} {message}"));
         }

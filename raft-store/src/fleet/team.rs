@@ -177,7 +177,7 @@ impl Fleet {
     pub(super) fn change_team(&mut self, at: LogPosition, change: &TeamChange) -> ApplyResult {
         if self.trust.as_ref().is_none_or(|trust| trust.is_open) {
             return Err(team_rejection(
-                "teams need users, and this cluster is open: run `flotilla cluster secure` first",
+                "teams need users, but this cluster is insecure (no mTLS): run `flotilla cluster secure` first",
             ));
         }
         let mut after = self.clone();

@@ -137,7 +137,7 @@ fn commands_are_rejected_before_the_cluster_is_initialised() {
     let scenario = &mut Scenario::new();
     let again =
         Change::InitCluster { id: ClusterId("c2".to_owned()), name: String::new(), member: member("x") };
-    scenario.assert_rejects(again, "the cluster has been initialised already (id c1)");
+    scenario.assert_rejects(again, "the cluster is already initialised (id c1)");
 }
 
 #[test]
@@ -146,7 +146,7 @@ fn node_ids_are_log_indexes_and_names_are_unique_until_a_node_has_left() {
     assert_eq!(scenario.fleet.members.keys().copied().collect::<Vec<_>>(), [N1, N2, N3]);
     scenario.assert_rejects(
         Change::AddMember { member: member("n2") },
-        "a node named `n2` is a member already (id 2)",
+        "a node named `n2` is already a member (id 2)",
     );
     scenario.apply(set_availability(N2, Availability::Left));
     let reply = scenario.apply(Change::AddMember { member: member("n2") });
@@ -199,7 +199,7 @@ fn the_newest_generation_gets_its_share_of_traffic_and_the_oldest_the_rest() {
     let less = vec![(N1, shifting(5))];
     scenario.assert_rejects(
         Change::Coordinate { term: 1, transition: advance(new, less) },
-        "stale: the node is that far already",
+        "stale: the node has already reached that step",
     );
     scenario.set_step(new, &[N1], &shifting(50));
     assert_eq!(share(&scenario), split(new, 50, old));
@@ -220,7 +220,7 @@ fn a_user_can_pause_resume_promote_and_abort_a_rollout() {
     let steer = |steer| Change::Steer { app: name(APP), if_version: None, steer };
     scenario.assert_rejects(
         steer(RolloutAction::Pause),
-        "the rollout of app `app-1` cannot be told that: its last rollout has completed",
+        "failed to change the rollout of app `app-1`: its last rollout has completed",
     );
     let new = scenario.apply_app(APP, &[81], &[N1, N2]);
     scenario.shift(new, N1);
@@ -230,7 +230,7 @@ fn a_user_can_pause_resume_promote_and_abort_a_rollout() {
     assert_eq!(scenario.state(new).0, RolloutState::Paused);
     let ready = advance(new, vec![(N1, Step::Done)]);
     let by_leader = Change::Coordinate { term: 1, transition: ready };
-    scenario.assert_rejects(by_leader, "stale: the rollout is in another state by now");
+    scenario.assert_rejects(by_leader, "stale: the state of the rollout has changed");
     assert_eq!(scenario.traffic(N1), Some(new), "shifted traffic stays on the new generation");
     let same = app_change(APP, &[81], &[N1, N2]);
     let Reply::Apps { apps } = scenario.apply(same) else { panic!("expected Reply::Apps") };
@@ -240,7 +240,7 @@ fn a_user_can_pause_resume_promote_and_abort_a_rollout() {
     assert!(matches!(steps[&N2], Step::Preparing { .. }), "the failed step is retried: {steps:?}");
     scenario.assert_rejects(
         steer(RolloutAction::Promote { full: false }),
-        "the rollout of app `app-1` cannot be told that: it promotes itself; a full promotion skips bakes and gates",
+        "failed to change the rollout of app `app-1`: it is promoted automatically; a full promotion skips bakes and gates",
     );
     scenario.apply(steer(RolloutAction::Promote { full: true }));
     assert_eq!(scenario.fleet.rollouts[&(name(APP), new)].promotion, Promotion::Full);
@@ -249,7 +249,7 @@ fn a_user_can_pause_resume_promote_and_abort_a_rollout() {
     assert_eq!(scenario.state(new), (RolloutState::RollingBack, GenerationState::Failed));
     scenario.assert_rejects(
         steer(RolloutAction::Pause),
-        "the rollout of app `app-1` cannot be told that: it is on its way back already",
+        "failed to change the rollout of app `app-1`: it is already rolling back",
     );
     scenario.coordinate(Transition::Pause { app: name(APP), generation: new, reason: "stuck".to_owned() });
     scenario.apply(steer(RolloutAction::Resume));
@@ -347,7 +347,7 @@ fn an_app_keeps_a_port_until_its_last_generation_has_left_the_node() {
         scenario.fleet.ports[&(N1, PortId::tcp(port))].apps.iter().cloned().collect::<Vec<_>>()
     };
     let early = Change::Coordinate { term: 1, transition: forget(old) };
-    scenario.assert_rejects(early, "stale: the node is still asked for the generation");
+    scenario.assert_rejects(early, "stale: the generation is still assigned to the node");
     scenario.coordinate(assign(old, Desired::Remove));
     assert_eq!(owners(&scenario, 80), [name(APP)]);
     // Meanwhile another app may take a port that the desired generation no longer uses.
@@ -384,22 +384,22 @@ fn apps_share_a_port_if_their_hosts_differ() {
     let error = "port 80 on node n1: app `app-2` cannot share it with app `app-1`: ";
     scenario.assert_rejects(
         one(2, &["b.test", "A.test."]),
-        &format!("{error}the host `a.test` is its already: take it from there first, or in the same apply"),
+        &format!("{error}that app already has the host `a.test`: remove it from that app first, or in the same apply"),
     );
     scenario.assert_rejects(
         app_change(2, &[80], &[N1]),
-        &format!("{error}one speaks HTTP there and the other TCP; make them alike, or take another port"),
+        &format!("{error}one uses HTTP and the other TCP; give them the same settings, or use another port"),
     );
     // Apps of the same change are also checked against each other.
     let both = [app_for_hosts(2, &["b.test"], &[N1]), app_for_hosts(3, &["c.test", "b.test"], &[N1])];
     scenario.assert_rejects(
         change(&both),
-        "port 80 on node n1: app `app-3` cannot share it with app `app-2`: the host `b.test` is its already: take it from there first, or in the same apply",
+        "port 80 on node n1: app `app-3` cannot share it with app `app-2`: that app already has the host `b.test`: remove it from that app first, or in the same apply",
     );
     scenario.apply(change(&[app_for_hosts(2, &["b.test"], &[N1]), app_for_hosts(3, &[], &[N1])]));
     scenario.assert_rejects(one(4, &[]), "port 80 is taken on node n1 by app `app-3`");
     // An app does not conflict with its own next generation, and other apps may take the hosts that it drops.
-    scenario.assert_rejects(one(4, &["*.a.test"]), "port 80 on node n1: app `app-4` cannot share it with app `app-1`: the host `*.a.test` is its already: take it from there first, or in the same apply");
+    scenario.assert_rejects(one(4, &["*.a.test"]), "port 80 on node n1: app `app-4` cannot share it with app `app-1`: the host `*.a.test` is its already: remove it from that app first, or in the same apply");
     scenario.apply(one(1, &["a.test"]));
     scenario.apply(one(4, &["*.a.test"]));
     let owners: Vec<String> =
@@ -427,7 +427,7 @@ fn http3_conflicts_with_the_same_udp_port_of_another_app() {
     let error = |one, other, node| {
         format!(
             "port 443 on node {node}: app `app-{one}` cannot share it with app `app-{other}`: \
-             HTTP/3 takes the UDP port of the same number: take another port, or leave `http3` out"
+             HTTP/3 uses the UDP port of the same number: use another port, or remove `http3`"
         )
     };
     scenario.apply(change(&[app(1, udp, &[N1]), app(2, http3, &[N2]), app(3, https, &[N1])]));
@@ -485,7 +485,7 @@ fn a_host_moves_between_two_apps_of_one_change() {
 
     // The host cannot move while its owner still uses it, and cannot move to two apps.
     let new_owner = app_for_hosts(2, &["b.test", "x.test"], &both);
-    let error = "port 80 on node n1: app `app-2` cannot share it with app `app-1`: the host `x.test` is its already: take it from there first, or in the same apply";
+    let error = "port 80 on node n1: app `app-2` cannot share it with app `app-1`: that app already has the host `x.test`: remove it from that app first, or in the same apply";
     scenario.assert_rejects(change(std::slice::from_ref(&new_owner)), error);
     scenario.assert_rejects(
         change(&[app_for_hosts(1, &["a.test", "x.test", "c.test"], &both), new_owner.clone()]),
@@ -494,7 +494,7 @@ fn a_host_moves_between_two_apps_of_one_change() {
     let third = app_for_hosts(3, &["x.test"], &both);
     scenario.assert_rejects(
         change(&[app_for_hosts(1, &["a.test"], &both), new_owner.clone(), third.clone()]),
-        "port 80 on node n1: app `app-3` cannot share it with app `app-2`: the host `x.test` is its already: take it from there first, or in the same apply",
+        "port 80 on node n1: app `app-3` cannot share it with app `app-2`: that app already has the host `x.test`: remove it from that app first, or in the same apply",
     );
     scenario.apply(change(&[app_for_hosts(1, &["a.test"], &both), new_owner.clone()]));
     assert_eq!(host(&scenario, N1, "x.test"), "app-2", "the newest generation owns the host");
@@ -503,7 +503,7 @@ fn a_host_moves_between_two_apps_of_one_change() {
     assert_eq!(scenario.fleet.next_host_owners(&name(2)), [].into());
     scenario.assert_rejects(
         change(std::slice::from_ref(&third)),
-        "port 80 on node n1: app `app-3` cannot share it with app `app-2`: the host `x.test` is its already: take it from there first, or in the same apply",
+        "port 80 on node n1: app `app-3` cannot share it with app `app-2`: that app already has the host `x.test`: remove it from that app first, or in the same apply",
     );
     // The new owner does not conflict with its own next generation.
     scenario.apply(change(std::slice::from_ref(&new_owner)));
@@ -521,7 +521,9 @@ fn a_host_moves_between_two_apps_of_one_change() {
     let message = scenario.fleet.events.back().unwrap().message.clone();
     assert_eq!(
         message,
-        format!("generation {generation} goes back to {old}: it fails; the host `x.test` is app app-2's now")
+        format!(
+            "generation {generation} is rolling back to {old}: it fails; host `x.test` now belongs to app app-2"
+        )
     );
     scenario.coordinate(Transition::RolledBack { app: name(1), generation, missing: String::new() });
     assert_eq!(scenario.fleet.next_host_owners(&name(1)), [].into());
@@ -631,11 +633,17 @@ fn port_allocation_skips_a_fixed_port_of_the_same_change() {
 #[test]
 fn conditional_writes_check_the_version() {
     let mut scenario = Scenario::new();
-    scenario.assert_rejects(app_change_if_version(1), "app `app-1` is at version 0, not 1");
+    scenario.assert_rejects(
+        app_change_if_version(1),
+        "version conflict: app `app-1` is at version 0, expected 1",
+    );
     scenario.apply(app_change_if_version(0));
-    scenario.assert_rejects(app_change_if_version(0), "app `app-1` is at version 1, not 0");
+    scenario.assert_rejects(
+        app_change_if_version(0),
+        "version conflict: app `app-1` is at version 1, expected 0",
+    );
     let delete = |if_version| Change::DeleteApp { app: name(APP), if_version };
-    scenario.assert_rejects(delete(Some(7)), "app `app-1` is at version 1, not 7");
+    scenario.assert_rejects(delete(Some(7)), "version conflict: app `app-1` is at version 1, expected 7");
     scenario.apply(delete(Some(1)));
     scenario.apply(app_change_if_version(0));
     assert_eq!(
@@ -696,13 +704,13 @@ fn only_the_leader_of_the_current_term_advances_rollouts() {
     scenario.apply(Change::TakeControl { term: 3, node: N2, day_offset: WallClockOffset::default() });
     let ready = advance(generation, vec![(N1, Step::Ready)]);
     let by = |term| Change::Coordinate { term, transition: ready.clone() };
-    scenario.assert_rejects(by(1), "term 1 is over: term 3 is in control");
-    scenario.assert_rejects(by(4), "term 4 is over: term 3 is in control");
+    scenario.assert_rejects(by(1), "term 1 has ended: the current term is 3");
+    scenario.assert_rejects(by(4), "term 4 has ended: the current term is 3");
     scenario.apply(by(3));
-    scenario.assert_rejects(by(3), "stale: the node is that far already");
+    scenario.assert_rejects(by(3), "stale: the node has already reached that step");
     scenario.assert_rejects(
         Change::TakeControl { term: 2, node: N1, day_offset: WallClockOffset::default() },
-        "term 2 is over: term 3 is in control",
+        "term 2 has ended: the current term is 3",
     );
 }
 
@@ -736,7 +744,7 @@ fn a_node_that_is_draining_an_app_can_be_assigned_it_again() {
         // Transitions that the coordinator proposed before it observed the new placement are stale.
         scenario.assert_rejects(coordinate(assign(Desired::Remove)), "stale: the node has to drain first");
         let forget = Transition::Forget { node: N2, app: name(APP), generation };
-        scenario.assert_rejects(coordinate(forget), "stale: the node is still asked for the generation");
+        scenario.assert_rejects(coordinate(forget), "stale: the generation is still assigned to the node");
     }
     scenario.coordinate(assign(Desired::Drain));
     scenario.apply(Change::DeleteApp { app: name(APP), if_version: None });
@@ -775,7 +783,7 @@ fn a_balancer_port_cannot_be_used_by_anything_else() {
     scenario.assert_rejects(agent(8080), "port 8080 is taken on node n1 by app `app-1`");
     scenario.assert_rejects(agent(20_000), "port 20000 is taken on node n1 by app `app-1`");
     scenario.assert_rejects(agent(22), "port 22 is reserved on node n1");
-    scenario.assert_rejects(agent(0), "a balancer cannot find port 0");
+    scenario.assert_rejects(agent(0), "the port of a balancer must not be 0");
     scenario.apply(agent(20_002));
     let taken = vec![20_000, 20_003];
     let other = Transition::ChoosePorts { node: N1, app: name(APP), generation, taken };
@@ -796,7 +804,7 @@ fn a_balancer_port_cannot_be_used_by_anything_else() {
         balancer: balancer(BalancerKind::Envoy { port: 20_002, admin: Vec::new() }, &[]),
         replace: false,
     };
-    scenario.assert_rejects(other, "port 20002 is that of balancer `lb`");
+    scenario.assert_rejects(other, "port 20002 is already used by balancer `lb`");
     scenario.apply(agent(7402));
     scenario.apply_app(3, &[20_002], &[N2]);
 }
@@ -820,7 +828,7 @@ fn an_invalid_balancer_is_rejected_and_an_existing_one_is_not_replaced_by_accide
     };
     scenario.assert_rejects(
         haproxy("/run/haproxy.sock", None, "{app}"),
-        "a unix socket is on one machine: say which node runs there, or give HAProxy a TCP address",
+        "a Unix socket is reachable from one machine only: name the node that runs there, or give HAProxy a TCP address",
     );
     scenario.assert_rejects(haproxy("/run/haproxy.sock", Some(NodeId(99)), "{app}"), "there is no node 99");
     scenario.assert_rejects(
@@ -833,16 +841,14 @@ fn an_invalid_balancer_is_rejected_and_an_existing_one_is_not_replaced_by_accide
     );
     scenario.apply(haproxy("/run/haproxy.sock", Some(N2), "{app}"));
     scenario.apply(haproxy("/run/haproxy.sock", Some(N2), "{app}"));
-    scenario.assert_rejects(
-        haproxy("/run/haproxy.sock", Some(N3), "{app}"),
-        "there is a balancer `edge` already",
-    );
+    scenario
+        .assert_rejects(haproxy("/run/haproxy.sock", Some(N3), "{app}"), "balancer `edge` already exists");
     let check = Change::PutBalancer {
         name: "check".to_owned(),
         balancer: balancer(BalancerKind::TcpCheck { port: 7402, closes_on_drain: true }, &[1, 2]),
         replace: false,
     };
-    scenario.assert_rejects(check, "a check port is for exactly one app");
+    scenario.assert_rejects(check, "a check port needs exactly one app");
     scenario.assert_rejects(
         Change::RemoveBalancer { name: "nobody".to_owned() },
         "there is no balancer `nobody`",
@@ -913,12 +919,12 @@ fn events_record_the_progress_of_a_rollout() {
         scenario.fleet.events.iter().filter(about_app).map(|event| event.message.as_str()).collect();
     assert_eq!(old, GenerationId(5));
     let expected = [
-        "version 1 accepted; generation 5 prepares on n1",
-        "generation 5 serves",
-        "version 2 accepted; generation 8 prepares on n1",
+        "version 1 accepted; preparing generation 5 on n1",
+        "generation 5 is serving",
+        "version 2 accepted; preparing generation 8 on n1",
         "node n1: generation 8: node n1: port 81 is in use",
-        "generation 8 goes back to 5: node n1: port 81 is in use",
-        "generation 5 serves again",
+        "generation 8 is rolling back to 5: node n1: port 81 is in use",
+        "rolled back to generation 5",
     ];
     assert_eq!(events, expected);
 }
@@ -949,11 +955,13 @@ fn each_wave_is_an_event_with_the_reason_for_advancing() {
     assert_eq!(events[1], format!("the rollout of generation {next} is superseded"));
     assert!(events[2].starts_with("version 3 accepted"), "{}", events[2]);
     assert_eq!(events[3], format!("the rollout of generation {new} is superseded"));
-    let long = format!("generation {new} takes 100 % on n2, n3; is done on n1 (éé");
+    let long = format!("generation {new} receives 100 % of the traffic on n2, n3; is done on n1 (éé");
     assert!(events[4].starts_with(&long) && events[4].ends_with("é…"), "{}", events[4]);
     assert!((EVENT_BYTES_MAX - 1..=EVENT_BYTES_MAX).contains(&events[4].len()), "{}", events[4].len());
-    let passed = format!("generation {new} takes 100 % on n1 (n1 at 10 %: 0.0 % of 120 requests failed)");
-    assert_eq!(events[5..7], [passed, format!("generation {new} takes 10 % on n1")]);
+    let passed = format!(
+        "generation {new} receives 100 % of the traffic on n1 (n1 at 10 %: 0.0 % of 120 requests failed)"
+    );
+    assert_eq!(events[5..7], [passed, format!("generation {new} receives 10 % of the traffic on n1")]);
 }
 
 #[test]
@@ -967,7 +975,7 @@ fn unassigning_an_app_is_an_event_unless_the_node_is_draining() {
     scenario.coordinate(unassign(N2));
     assert_eq!(
         scenario.fleet.events.back().unwrap().message,
-        format!("node n2 gives generation {serving} back")
+        format!("node n2 is releasing generation {serving}")
     );
     scenario.apply(drain(N3, 100, false, true));
     let drain_event = scenario.fleet.events.back().unwrap().message.clone();
@@ -997,7 +1005,7 @@ fn a_drain_advances_phase_by_phase_until_it_is_cancelled() {
 
     scenario.coordinate(advance(DrainPhase::Quiet));
     let back = Change::Coordinate { term: 1, transition: advance(DrainPhase::Quiet) };
-    scenario.assert_rejects(back, "stale: the drain is that far already");
+    scenario.assert_rejects(back, "stale: the drain has already reached that phase");
     // A repeated drain request updates the options and keeps the phase.
     scenario.apply(drain(N2, 900, true, false));
     assert_eq!(drain_of(&scenario), Some((DrainPhase::Quiet, true)));
@@ -1008,16 +1016,16 @@ fn a_drain_advances_phase_by_phase_until_it_is_cancelled() {
     scenario.coordinate(advance(DrainPhase::Empty));
     assert!(scenario.fleet.members[&N2].is_releasing_apps());
     let cut = Change::Coordinate { term: 1, transition: advance(DrainPhase::Cut) };
-    scenario.assert_rejects(cut, "stale: the drain is that far already");
+    scenario.assert_rejects(cut, "stale: the drain has already reached that phase");
 
     scenario.apply(set_availability(N2, Availability::Active));
     assert_eq!(drain_of(&scenario), None);
     let late = Change::Coordinate { term: 1, transition: advance(DrainPhase::Cut) };
-    scenario.assert_rejects(late, "stale: the node does not drain");
+    scenario.assert_rejects(late, "stale: the node is not draining");
     let events: Vec<_> =
         scenario.fleet.events.iter().rev().take(6).map(|event| event.message.as_str()).collect();
     let expected = [
-        "node n2 takes apps again",
+        "node n2 is schedulable again",
         "node n2: empty: because",
         "node n2: draining: because",
         "node n2 gives its traffic up to leave the cluster: quiet",
@@ -1038,17 +1046,17 @@ fn an_outage_is_recorded_once_and_a_planned_stop_not_at_all() {
             transition: Transition::TellPresence { node: N2, presence, why: reason },
         }
     };
-    scenario.assert_rejects(report(Up), "stale: the node is not away");
+    scenario.assert_rejects(report(Up), "stale: the node is not marked as down");
     scenario.apply(report(Down));
-    scenario.assert_rejects(report(Down), "stale: the node is away already");
-    scenario.assert_rejects(report(Stopped), "stale: the node is away already");
+    scenario.assert_rejects(report(Down), "stale: the node is already marked as down");
+    scenario.assert_rejects(report(Stopped), "stale: the node is already marked as down");
     scenario.apply(report(Up));
     let before = scenario.fleet.events.len();
     let events: Vec<_> =
         scenario.fleet.events.iter().rev().take(2).map(|event| event.message.as_str()).collect();
     assert_eq!(events, ["node n2 is up again after 0 s", "node n2 is down: it has not reported for 3 s"]);
     scenario.apply(report(Stopped));
-    scenario.assert_rejects(report(Down), "stale: the node is away already");
+    scenario.assert_rejects(report(Down), "stale: the node is already marked as down");
     scenario.apply(report(Up));
     assert_eq!(scenario.fleet.events.len(), before);
 
@@ -1066,7 +1074,7 @@ fn a_dead_node_is_force_drained_immediately_and_the_last_node_cannot_leave() {
     for node in [N3, N2] {
         scenario.apply(set_availability(node, Availability::Left));
     }
-    scenario.assert_rejects(drain(N1, 100, true, false), "node n1 is the last one of the cluster");
+    scenario.assert_rejects(drain(N1, 100, true, false), "node n1 is the last member of the cluster");
     scenario.apply(drain(N1, 100, false, false));
 }
 
@@ -1124,7 +1132,7 @@ fn manual_scaling_overrides_the_autoscaler_until_it_is_cleared() {
     scenario.apply(manual(Some(Replicas::Count(1))));
     assert_eq!(replicas(&scenario), 1);
     let overruled = Change::Coordinate { term: 1, transition: scale(3) };
-    scenario.assert_rejects(overruled, "stale: the app was scaled by hand");
+    scenario.assert_rejects(overruled, "stale: the app was scaled manually");
     scenario.apply(manual(Some(Replicas::All)));
     assert_eq!(replicas(&scenario), 0);
     scenario.apply(manual(Some(Replicas::Count(3))));
@@ -1304,7 +1312,7 @@ fn a_restored_app_keeps_its_history_unless_it_already_exists() {
     if let Change::RestoreApps { apps } = &mut invalid {
         apps[0].past.reverse();
     }
-    scenario.assert_rejects(invalid, "stale: the past of an app makes no sense");
+    scenario.assert_rejects(invalid, "stale: the history of an app is inconsistent");
 }
 
 /// A change of the module with that digest.
@@ -1332,11 +1340,11 @@ fn app_with_filter(digest: u8) -> Change {
 fn no_app_is_accepted_without_all_of_its_modules() {
     let mut scenario = Scenario::new();
     let missing =
-        format!("app `app-1` has a filter whose module the fleet has not got: sha256:{}", "07".repeat(32));
+        format!("app `app-1` has a filter whose module was not uploaded: sha256:{}", "07".repeat(32));
     scenario.assert_rejects(app_with_filter(7), &missing);
     let begun = scenario.index + 1;
     scenario.apply(part(7, 4, 0, "ab"));
-    scenario.assert_rejects(part(7, 4, 3, "d"), "stale: the module is shorter");
+    scenario.assert_rejects(part(7, 4, 3, "d"), "stale: the part lies beyond the end of the module");
     scenario.assert_rejects(
         module(7, ModuleChange::Complete { begun }),
         "stale: parts of the module are missing",
@@ -1346,8 +1354,10 @@ fn no_app_is_accepted_without_all_of_its_modules() {
     scenario.apply(part(7, 4, 2, "cd"));
     scenario.apply(part(7, 4, 2, "cd"));
     scenario.assert_rejects(app_with_filter(7), &missing);
-    scenario
-        .assert_rejects(module(7, ModuleChange::Complete { begun: begun + 1 }), "stale: the module is gone");
+    scenario.assert_rejects(
+        module(7, ModuleChange::Complete { begun: begun + 1 }),
+        "stale: the module has been removed",
+    );
     scenario.apply(module(7, ModuleChange::Complete { begun }));
     scenario.apply(app_with_filter(7));
     let packed: Vec<_> = scenario
@@ -1400,7 +1410,7 @@ fn a_module_is_deleted_when_no_version_references_it_and_no_client_holds_it() {
     // A client holds the module just before the leader's deletion is applied.
     scenario.apply_at(2 * hour, module(8, ModuleChange::Hold));
     let rejection = scenario.try_apply(unreferenced[0].clone()).unwrap_err();
-    assert_eq!(rejection.to_string(), "stale: somebody has asked for the module");
+    assert_eq!(rejection.to_string(), "stale: the module was requested recently");
     scenario.apply_at(3 * hour, unreferenced[0].clone());
     assert_eq!(scenario.fleet.modules.len(), 1);
 

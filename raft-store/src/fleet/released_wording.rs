@@ -1,0 +1,92 @@
+//! Words events and audit entries as versions 0.1 and 0.2 did, while the cluster has members of those versions.
+//!
+//! The texts are part of the replicated state. This keeps it equal on all members of a mixed cluster, and makes the log
+//! of a released version replay to the state that it had. It is the only place with the old wording.
+
+use super::Fleet;
+use crate::SchemaVersion;
+
+const RULES: &str = include_str!("released_wording.txt");
+/// How deeply texts are nested at most. It bounds the work for text from users.
+const DEPTH_MAX: u8 = 6;
+
+impl Fleet {
+    /// Returns `text` in the wording of the oldest member.
+    pub(super) fn worded_for_members(&self, text: String) -> String {
+        if self.supported_schema_version() >= SchemaVersion::V0_3 {
+            text
+        } else {
+            translate(&text, DEPTH_MAX)
+        }
+    }
+}
+
+fn translate(text: &str, depth: u8) -> String {
+    let rules = RULES
+        .lines()
+        .filter(|line| depth > 0 && !line.starts_with('#'))
+        .filter_map(|line| line.split_once(" => "));
+    for (current, released) in rules {
+        if let Some(values) = wildcard_values(current, text) {
+            let values = values.into_iter().map(|value| translate(value, depth - 1)).chain([String::new()]);
+            return released
+                .split('*')
+                .zip(values)
+                .map(|(literal, value)| literal.to_owned() + &value)
+                .collect();
+        }
+    }
+    text.to_owned()
+}
+
+/// Returns what each `*` of `pattern` stands for in `text`; `None` if the text does not match.
+fn wildcard_values<'a>(pattern: &str, text: &'a str) -> Option<Vec<&'a str>> {
+    let Some((first, pattern)) = pattern.split_once('*') else { return (pattern == text).then(Vec::new) };
+    let mut literals = pattern.split('*');
+    let mut rest = text.strip_prefix(first)?.strip_suffix(literals.next_back()?)?;
+    let mut values = Vec::new();
+    for literal in literals {
+        let (value, after) = rest.split_once(literal)?;
+        values.push(value);
+        rest = after;
+    }
+    values.push(rest);
+    Some(values)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_rule_gives_its_released_text() {
+        let rules =
+            RULES.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once(" => "));
+        for (current, released) in rules {
+            assert_eq!(translate(&current.replace('*', "7"), DEPTH_MAX), released.replace('*', "7"));
+        }
+    }
+
+    #[test]
+    fn nested_texts_are_translated() {
+        for (current, released) in [
+            (
+                "version 3 accepted: rollback to version 1; preparing generation 9 on n1, n2",
+                "version 3 accepted: back to version 1; generation 9 prepares on n1, n2",
+            ),
+            (
+                "generation 9 receives 10 % of the traffic on n1; fully rolled out on n2 (baked)",
+                "generation 9 takes 10 % on n1; is done on n2 (baked)",
+            ),
+            ("node n1 is releasing its apps", "node n1 gives its apps back"),
+            ("target a:80 manually drained", "target a:80 drained by hand"),
+            ("give user ann the role deployer in team shop", "make ann deployer in team shop"),
+            (
+                "generation 9 failed: node n1: no target is healthy",
+                "generation 9 failed: node n1: no target is healthy",
+            ),
+        ] {
+            assert_eq!(translate(current, DEPTH_MAX), released);
+        }
+    }
+}
