@@ -31,7 +31,14 @@ pub use tokio::*;
 
 mod skip;
 
-pub use skip::skip;
+pub use skip::{skip, skipped_list};
+
+/// Marks the current test as one that counts failed requests or lost writes. CI finds the mark in the output of a failed
+/// test and does not run it again: a second run could hide a rare loss.
+#[allow(clippy::print_stdout, reason = "the harness shows it if the test fails")]
+pub fn counts_failures() {
+    println!("this test counts failures, and must pass the first time");
+}
 
 /// The environment variable with the file to which child processes append their panics.
 const FILE_VARIABLE: &str = "FLOTILLA_PANIC_FILE";

@@ -4,7 +4,10 @@ use std::{
     collections::BTreeSet,
     env,
     ffi::c_int,
+    fs::OpenOptions,
     io::{self, Write as _},
+    os::unix::process::parent_id,
+    path::PathBuf,
     sync::{Mutex, Once, PoisonError},
 };
 
@@ -35,4 +38,11 @@ extern "C" fn report() {
     let skipped = SKIPPED.lock().unwrap_or_else(PoisonError::into_inner);
     let lines: String = skipped.iter().map(|line| format!("SKIPPED {line}\n")).collect();
     let _closed = writeln!(io::stderr(), "{lines}{} skipped, and counted as passed above\n", skipped.len());
+    let list = OpenOptions::new().create(true).append(true).open(skipped_list());
+    let _unwritable = list.and_then(|mut list| list.write_all(lines.as_bytes()));
+}
+
+/// The file in which the test programs of one `cargo test` list their skipped tests. `chaos-tests/summary` prints it.
+pub fn skipped_list() -> PathBuf {
+    env::temp_dir().join(format!("flotilla-skipped-{}", parent_id()))
 }

@@ -8,9 +8,10 @@ use std::{
 };
 
 /// The workspace crates that each workspace crate may depend on.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 11] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 12] = [
     ("flotilla-panics-macros", &[]),
     ("flotilla-panics", &["flotilla-panics-macros"]),
+    ("flotilla-test-summary", &[]),
     ("flotilla-spec", &[]),
     ("flotilla-api", &[]),
     ("flotilla-filter", &[]),
