@@ -7,7 +7,7 @@ use flotilla_chaos_tests::{
     load::Load,
     peers,
     poll::eventually,
-    process::{SOON, TestFleet},
+    process::{Node, SOON, TestFleet},
 };
 use nix::sys::signal::Signal;
 use tokio::{
@@ -25,12 +25,15 @@ pub(crate) struct Envoy {
 
 /// Starts Envoy with incremental xDS if `delta` is set, and otherwise with state-of-the-world xDS.
 pub(crate) fn start(fleet: &TestFleet, delta: bool) -> Option<Envoy> {
+    start_with_xds_servers(fleet, delta, fleet.nodes())
+}
+
+fn start_with_xds_servers(fleet: &TestFleet, delta: bool, servers: &[Node]) -> Option<Envoy> {
     let envoy = peers::program("envoy")?;
     let address = fleet.spare_address(9);
     let (frontend, admin) = (SocketAddr::from((address, 8080)), SocketAddr::from((address, 9901)));
     let api = if delta { "DELTA_GRPC" } else { "GRPC" };
-    let nodes: Vec<String> = fleet
-        .nodes()
+    let nodes: Vec<String> = servers
         .iter()
         .map(|node| {
             let ip = node.cluster_address().ip();
@@ -141,7 +144,8 @@ async fn envoy_tracks_the_nodes_with_delta_xds() {
     check_endpoint_updates(true).await;
 }
 
-/// Without confirmation the drain would wait an hour, half of its deadline, so it finishes only because Envoy confirms.
+/// Checks that a node drain finishes because Envoy confirms the endpoint update. Without confirmation the drain would
+/// wait an hour, half of its deadline.
 async fn check_drain(delta: bool, with_admin: bool) {
     if peers::program("envoy").is_none() {
         return;
@@ -194,6 +198,20 @@ async fn envoy_keeps_its_endpoints_during_a_leader_change_and_syncs_with_the_new
     let status = wait_for_balancer(&fleet, "mesh", "in sync", &expected).await;
     assert_eq!(status["clients"].as_array().unwrap().len(), 1, "{status:#}");
     Load::tcp([envoy.frontend]).operations(300).run().await.assert_clean();
+}
+
+#[tokio::test]
+async fn a_follower_forwards_xds_to_the_leader_in_a_cluster_with_mtls() {
+    if peers::program("envoy").is_none() {
+        return;
+    }
+    let (fleet, _echo) = fleet_with_web().await;
+    let follower = (fleet.leader().await + 1) % 3;
+    fleet.cli(["cluster", "secure"]).await.assert_exit(0);
+    fleet.cli(["balancer", "add", "envoy", "mesh", "--port", "7403"]).await.assert_exit(0);
+    let envoy = start_with_xds_servers(&fleet, false, &fleet.nodes()[follower..=follower]).unwrap();
+    wait_for_balancer(&fleet, "mesh", "in sync", &["n1 ready", "n2 ready", "n3 ready"]).await;
+    wait_until_forwarding(envoy.frontend).await;
 }
 
 #[tokio::test]

@@ -101,7 +101,7 @@ impl XdsService {
         let (Some(port), Some((host, _))) = (port, host) else {
             return Err(Status::unavailable("the leader has no address"));
         };
-        let channel = state.replica.peers.connector.channel(&format!("{host}:{port}"));
+        let channel = state.replica.peers.connector.plaintext_channel(&format!("{host}:{port}"));
         Ok(StreamRoute::Forward(channel.map_err(|err| Status::unavailable(err.to_string()))?))
     }
 

@@ -47,14 +47,19 @@ impl Connector {
         address: &str,
         tls: Option<Arc<ClientConfig>>,
     ) -> Result<Channel, tonic::transport::Error> {
-        let endpoint = Endpoint::from_shared(format!("http://{address}"))?
-            .connect_timeout(CONNECT_TIMEOUT)
-            .http2_keep_alive_interval(KEEPALIVE)
-            .keep_alive_timeout(KEEPALIVE)
-            .keep_alive_while_idle(true);
         let connector = self.clone();
         let connect = move |to| connector.clone().connect(to, tls.clone());
-        Ok(endpoint.connect_with_connector_lazy(tower::service_fn(connect)))
+        Ok(endpoint(address)?.connect_with_connector_lazy(tower::service_fn(connect)))
+    }
+
+    /// Creates a lazily connecting channel to a port of another node that has no TLS, even in a cluster with mTLS.
+    pub(crate) fn plaintext_channel(&self, address: &str) -> Result<Channel, tonic::transport::Error> {
+        let connector = self.clone();
+        let connect = move |to| {
+            let connector = connector.clone();
+            async move { connector.connect_tcp(&to).await.map(TokioIo::new) }
+        };
+        Ok(endpoint(address)?.connect_with_connector_lazy(tower::service_fn(connect)))
     }
 
     /// Connects to a node, resolving its host name like that of a target. In a cluster with mTLS the connection uses TLS,
@@ -85,4 +90,12 @@ impl Connector {
         flotilla_proxy::Mark::Peer.set(&stream);
         Ok(stream)
     }
+}
+
+fn endpoint(address: &str) -> Result<Endpoint, tonic::transport::Error> {
+    Ok(Endpoint::from_shared(format!("http://{address}"))?
+        .connect_timeout(CONNECT_TIMEOUT)
+        .http2_keep_alive_interval(KEEPALIVE)
+        .keep_alive_timeout(KEEPALIVE)
+        .keep_alive_while_idle(true))
 }
