@@ -7,7 +7,7 @@
 use std::{fs, panic, path::Path};
 
 const INPUT_BYTES_MAX: usize = 4_096;
-/// Bytes that are significant to at least one parser.
+/// Bytes for mutating fuzz inputs, each of which has a special meaning in at least one parser.
 const SHARP: &[u8] = b"\0\t\n\r \"#%*+,-./0159:;=?AZ[]_az{}\x7f\x80\xc3\xff";
 
 /// SplitMix64, whose output is the same on every platform and in every version.

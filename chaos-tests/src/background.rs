@@ -35,7 +35,7 @@ impl<T: Send + 'static> BackgroundThread<T> {
         Self { stop, outcome, thread: Some(thread) }
     }
 
-    /// Waits for the body to return, without cancelling it, and returns its result.
+    /// Waits for the background thread to finish, without cancelling it, and returns its result.
     pub(crate) async fn finish(mut self) -> T {
         (&mut self.outcome).await.expect("the thread has not panicked")
     }

@@ -14,8 +14,9 @@ pub struct Estimate {
 }
 
 impl Estimate {
-    /// The bounds come from the sign test, which assumes nothing about the distribution. Fewer than six samples cannot
-    /// reach 95 % confidence, so their bounds are the minimum and maximum. Panics if there are no samples.
+    /// Estimates the median and its 95 % confidence interval. The bounds come from the sign test, which assumes nothing
+    /// about the distribution. Fewer than six samples cannot reach 95 % confidence, so their bounds are the minimum and
+    /// maximum. Panics if there are no samples.
     pub fn from_samples(mut samples: Vec<f64>) -> Self {
         samples.sort_by(f64::total_cmp);
         let count = samples.len();
@@ -35,8 +36,8 @@ impl fmt::Display for Estimate {
     }
 }
 
-/// Returns how many of `count` samples lie beyond each bound. Each sample is below the true median with probability
-/// 1/2, like a coin toss.
+/// Returns how many of `count` samples lie beyond each bound of the median's confidence interval. Each sample is below
+/// the true median with probability 1/2, like a coin toss.
 fn samples_per_tail(count: u32) -> usize {
     // The probability of exactly `heads` heads, as a logarithm: in a long series, that of zero heads underflows a float.
     let (mut exactly, mut at_most) = (-f64::from(count), 0.0);

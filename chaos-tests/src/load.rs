@@ -13,11 +13,7 @@ use std::{
 };
 
 use flotilla_cli::load::{self, Http, Mode, Protocol};
-use tokio::{
-    task::JoinSet,
-    time::{Instant, sleep_until},
-};
-use tokio_util::sync::CancellationToken;
+use tokio::time::Instant;
 
 use crate::background::BackgroundThread;
 
@@ -27,7 +23,7 @@ pub use report::{Outcome, Report};
 
 use report::LoadStats;
 
-/// The targets, type and rate of a load. Nothing is sent before [`Load::start`].
+/// The targets, type and rate of generated test traffic. Nothing is sent before [`Load::start`].
 #[derive(Clone, Debug)]
 pub struct Load(load::Load);
 
@@ -120,7 +116,7 @@ impl Load {
     }
 }
 
-/// A load in progress. Dropping it stops the load.
+/// A running load generator. Dropping it stops the traffic.
 #[derive(Debug)]
 pub struct RunningLoad {
     thread: BackgroundThread<Report>,

@@ -8,7 +8,7 @@ use std::{
 
 use crate::peers;
 
-/// Environment variable that is set in the process that runs inside the namespace.
+/// Environment variable that is set in a test process that was re-executed inside its own network namespace.
 const IN_NAMESPACE_VARIABLE: &str = "FLOTILLA_NETWORK_OF_ITS_OWN";
 
 /// Returns true if the caller runs in its own network namespace, after setting it up with the shell script `commands`.

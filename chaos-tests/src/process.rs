@@ -121,7 +121,8 @@ impl TestFleet {
         &mut self.nodes[index]
     }
 
-    /// Returns an address in the fleet's block that no node uses, for example for a node that changes its address.
+    /// Returns an IP address in the test fleet's reserved address block that no node uses, for example for a node that
+    /// changes its address.
     pub fn spare_address(&self, number: usize) -> Ipv4Addr {
         self.block.address(100 + number)
     }
@@ -145,13 +146,13 @@ impl TestFleet {
         .await
     }
 
-    /// Runs the command against all running nodes.
+    /// Runs a `flotilla` CLI command with the addresses of all running nodes.
     pub async fn cli<'a>(&self, arguments: impl IntoIterator<Item = &'a str>) -> Output {
         let running: Vec<_> = (0..self.nodes.len()).filter(|&node| self.nodes[node].is_running()).collect();
         self.cli_with_program(&self.program, &running).run(arguments).await
     }
 
-    /// Runs the command against one node.
+    /// Runs a `flotilla` CLI command against one node.
     pub async fn cli_at<'a>(&self, node: usize, arguments: impl IntoIterator<Item = &'a str>) -> Output {
         self.cli_with_program(&self.program, &[node]).run(arguments).await
     }
@@ -167,7 +168,7 @@ impl TestFleet {
         }
     }
 
-    /// Writes a spec to a file, for `-f`.
+    /// Writes an app spec to a file and returns its path, for the CLI's `-f` option.
     pub fn file(&self, name: &str, content: &str) -> String {
         let path = self.directory.path().join(name);
         std::fs::write(&path, content).unwrap();

@@ -45,7 +45,7 @@ ssize_t getrandom(void *to, size_t length, unsigned flags) { memset(to, atoi(get
 enum Scenario {
     /// Faults that Raft tolerates.
     Faults,
-    /// Faults that fork the Raft log.
+    /// A simulation scenario with faults that make the nodes' Raft logs diverge.
     Disaster,
 }
 

@@ -210,7 +210,7 @@ impl ConnectArgs {
         }
     }
 
-    /// Returns an unbounded load with one client; the subcommands override its limits.
+    /// Returns load test parameters with one client and no limits; the `bench` subcommands override these.
     async fn base_load(&self, protocol: Protocol, globals: &GlobalArgs) -> Result<Load, Failure> {
         Ok(Load {
             mode: Mode::Measure,
@@ -227,7 +227,7 @@ impl ConnectArgs {
 }
 
 impl Protocol {
-    /// The same protocol without a body, so that an HTTP request is a GET.
+    /// Returns this benchmark protocol with the request body removed, so that an HTTP request is a GET.
     fn without_body(mut self) -> Self {
         if let Self::Http(http) = &mut self {
             http.body_bytes = 0;

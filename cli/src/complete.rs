@@ -33,7 +33,7 @@ pub(crate) struct Args {
 enum NameKind {
     App,
     Node,
-    /// A target of this app.
+    /// Complete the name of a target that belongs to the given app.
     Target(String),
     Context,
 }
@@ -73,8 +73,8 @@ async fn fetch_names(client: &Client, kind: NameKind) -> Vec<String> {
     }
 }
 
-/// Determines what kind of name the last word is. Relies on all subcommands using the same argument id for the same
-/// kind. Performs no I/O.
+/// Determines what kind of name (such as an app, node or target) shell completion should offer for the last word of the
+/// command line. Relies on all subcommands using the same argument id for the same kind. Performs no I/O.
 fn name_kind_at_cursor(root: &Command, words: &[String]) -> Option<NameKind> {
     let (last, before) = words.split_last()?;
     let mut command = root;

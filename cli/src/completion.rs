@@ -26,7 +26,8 @@ pub(crate) struct Args {
     dialect: Dialect,
 }
 
-/// Appended to clap's bash script. Names take precedence over clap's fallback, which completes file names.
+/// Shell code appended to clap's bash completion script. Names fetched from the fleet take precedence over clap's
+/// fallback, which completes file names.
 const BASH: &str = r#"
 _flotilla_names() {
     local IFS=$'\n' names
@@ -41,7 +42,8 @@ _flotilla_names() {
 complete -F _flotilla_names -o bashdefault -o default flotilla
 "#;
 
-/// Appended to clap's zsh script, which runs as a function when loaded from `fpath` and as a file when sourced.
+/// Shell code appended to clap's zsh completion script, which runs as a function when loaded from `fpath` and as a file
+/// when sourced.
 const ZSH: &str = r#"
 _flotilla_names() {
     local -a names

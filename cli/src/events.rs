@@ -139,7 +139,7 @@ async fn follow(mut request: WatchEventsRequest, globals: &GlobalArgs) -> Result
 /// Renders batches of events as one continuous table.
 struct EventTable {
     output: Output,
-    /// Whether the header row still has to be printed, with the first batch.
+    /// Whether the table's header row has yet to be printed, which happens with the first batch of events.
     needs_headers: bool,
     /// Lengths of the longest app name and the longest node name so far, in bytes.
     widths: (usize, usize),

@@ -169,8 +169,8 @@ impl GlobalArgs {
         &self.addresses
     }
 
-    /// Checks that at most one node address is given, for a request that must go to one specific node. The error's hint
-    /// describes that node with `which`, and repeats `command`.
+    /// Checks that at most one node address is given, for a request that must go to one specific node. `which`
+    /// describes that node and `command` is the command line; both appear in the error's hint.
     pub(crate) fn require_single_address(&self, which: &str, command: &str) -> Result<(), Failure> {
         match self.addresses.len() {
             0 | 1 => Ok(()),

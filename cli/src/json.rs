@@ -134,7 +134,7 @@ pub(crate) fn description(description: &AppDescription) -> Value {
     })
 }
 
-/// Converts the state of one generation on one node.
+/// Converts the state of one app generation on one node to JSON.
 fn node_generation(node: &NodeGeneration) -> Value {
     json!({
         "node": node.node,

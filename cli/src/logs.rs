@@ -206,7 +206,7 @@ pub(crate) fn json(record: &LogRecord) -> Value {
 /// Renders batches of log records as one continuous table.
 struct LogTable {
     output: Output,
-    /// Whether the header row still has to be printed, with the first batch.
+    /// Whether the table's header row has yet to be printed, which happens with the first batch of log records.
     needs_headers: bool,
     /// Lengths of the longest node name, app name and client address so far, in bytes.
     widths: [usize; 3],

@@ -25,7 +25,8 @@ fn repo_path(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
 }
 
-/// Checks that the page has `generated` below its marker.
+/// Checks that a reference documentation page has the text `generated` below the marker line that starts its generated
+/// section.
 #[track_caller]
 fn check_page(name: &str, generated: &str) {
     let written = fs::read_to_string(repo_path(name)).unwrap();

@@ -71,7 +71,7 @@ pub(crate) fn read(inputs: &[String], output: &Output) -> Result<Vec<AppSpec>, F
     read_all(inputs, output).map(|specs| specs.apps)
 }
 
-/// Like [`read`], but also returns the region-wide settings in the files.
+/// Reads the apps from spec files like [`read`], and also returns the region-wide settings in those files.
 pub(crate) fn read_all(inputs: &[String], output: &Output) -> Result<Specs, Failure> {
     SpecFiles::new(inputs.to_vec()).read_all(output)
 }
@@ -90,7 +90,8 @@ impl SpecFiles {
         Self { inputs, stdin: None, included: Vec::new() }
     }
 
-    /// Like the function [`read_all`], but can be called again after the files have changed.
+    /// Reads the apps and region-wide settings from the spec files, like the function [`read_all`], but can be called
+    /// again after the files have changed.
     pub(crate) fn read_all(&mut self, output: &Output) -> Result<Specs, Failure> {
         let documents = self.documents()?;
         self.parse(&documents).map_err(|errors| {
@@ -105,7 +106,8 @@ impl SpecFiles {
         })
     }
 
-    /// Like [`read_all`], but returns the spec errors in the failure's message, one per line, instead of printing them.
+    /// Reads the spec files like [`read_all`], but returns the spec errors in the failure's message, one per line,
+    /// instead of printing them.
     pub(crate) fn read_all_quiet(&mut self) -> Result<Specs, Failure> {
         let documents = self.documents()?;
         self.parse(&documents).map_err(|errors| {
@@ -121,8 +123,8 @@ impl SpecFiles {
         parsed
     }
 
-    /// Returns a stamp for every current spec file and every file that the specs refer to. The result changes when a
-    /// file is modified, added or removed.
+    /// Returns the inode, length and modification time of every current spec file and every file that the specs refer
+    /// to. The result changes when a file is modified, added or removed.
     pub(crate) fn stamps(&self) -> Vec<FileStamp> {
         let files = self.inputs.iter().filter(|input| *input != "-");
         let paths =
@@ -233,7 +235,8 @@ fn format_from_extension(path: &Path) -> Option<Format> {
     }
 }
 
-/// Parses the documents as one set. The paths of the files that the specs refer to are appended to `included`.
+/// Parses the spec files as one set of specs. The paths of the files that the specs refer to are appended to
+/// `included`.
 fn parse<'a>(
     documents: &'a [Document],
     included: &RefCell<Vec<PathBuf>>,

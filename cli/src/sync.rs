@@ -33,9 +33,10 @@ mod watch;
 use scan::Snapshot;
 use watch::DirWatcher;
 
-/// The app label that holds the name of the sync that owns the app.
+/// The app label whose value names the `flotilla sync` instance that manages the app.
 const OWNER_LABEL: &str = "synced-from";
-/// Maximum length of a sync's name, in bytes. The name is the source of its events.
+/// Maximum length, in bytes, of the name of a `flotilla sync` instance. The name appears as the source of the events
+/// that the instance records.
 const NAME_BYTES_MAX: usize = 63;
 /// Retry delay when the fleet is unreachable or has no leader.
 const RETRY_DELAY_UNAVAILABLE: Duration = Duration::from_secs(5);
@@ -147,8 +148,8 @@ impl Syncer<'_> {
         }
     }
 
-    /// Applies the directories to the fleet once. `snapshot` is their state at the start; pruning is skipped if they
-    /// have changed since.
+    /// Applies the spec directories to the fleet once. `snapshot` is the state of their files at the start; pruning is
+    /// skipped if they have changed since.
     async fn sync_once(&self, client: &mut Client, snapshot: &Snapshot) -> Result<Exit, Failure> {
         let Args { folders, name, prune, once, dry_run } = &self.args;
         snapshot.as_ref().map_err(|reason| Failure::usage(reason.clone()))?;
@@ -232,7 +233,8 @@ fn add_owner_label(spec: &mut AppSpec, name: &str) -> Result<(), Failure> {
     }
 }
 
-/// Checks that no app in the directories is owned by another sync. Two syncs would overwrite each other on every change.
+/// Checks that no app in the spec directories is managed by another `flotilla sync` instance. Two instances would
+/// overwrite each other on every change.
 fn check_owners(specs: &[AppSpec], apps: &[App], name: Option<&str>) -> Result<(), Failure> {
     let desired: BTreeSet<&str> = specs.iter().map(|spec| spec.name.as_str()).collect();
     let other = apps.iter().filter(|app| desired.contains(app.name.as_str())).find_map(|app| {
@@ -251,7 +253,7 @@ fn check_owners(specs: &[AppSpec], apps: &[App], name: Option<&str>) -> Result<(
     }
 }
 
-/// Returns the apps that this sync owns and that are no longer in the directories.
+/// Returns the apps that this `flotilla sync` instance manages and that are no longer in its spec directories.
 fn prunable_apps(specs: &[AppSpec], apps: &[App], name: &str) -> Vec<App> {
     let desired: BTreeSet<&str> = specs.iter().map(|spec| spec.name.as_str()).collect();
     let is_prunable = |app: &&App| {
@@ -264,7 +266,8 @@ fn is_owned_by(app: &App, name: &str) -> bool {
     !app.is_out_of_scope && app.labels.get(OWNER_LABEL).is_some_and(|owner| owner == name)
 }
 
-/// Refuses to prune all apps that this sync owns, because that suggests that the wrong directory was given.
+/// Refuses to prune every app that this `flotilla sync` instance manages, because that suggests that the wrong
+/// directory was given.
 fn check_not_pruning_all(
     specs: &[AppSpec],
     apps: &[App],

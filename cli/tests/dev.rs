@@ -26,7 +26,7 @@ use nix::{
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// Long enough for a debug build on a busy machine.
+/// How long these tests wait for `flotilla dev`; long enough for a debug build on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct DevFleet {
@@ -34,7 +34,8 @@ struct DevFleet {
     temp_dir: TempDir,
     api: String,
     banner: Value,
-    /// The logs of the command and of its nodes. They stay readable after the command has deleted them.
+    /// Open handles to the log files of `flotilla dev` and its nodes. They stay readable after the command has deleted
+    /// the files.
     logs: Vec<File>,
 }
 

@@ -359,7 +359,7 @@ async fn nothing_is_deleted_without_confirmation() {
     assert!(fleet.script.writes.lock().unwrap().is_empty());
 }
 
-/// `(0:02)` becomes `(T)`.
+/// Replaces elapsed times in command output, such as `(0:02)`, with `(T)`, so that tests can compare the output.
 fn mask_elapsed_time(text: &str) -> String {
     match (text.find('('), text.find(')')) {
         (Some(from), Some(to)) => format!("{}(T{}", &text[..from], &text[to..]),

@@ -71,10 +71,11 @@ const STALL_MAX: Duration = Duration::from_secs(5);
 const COMPILE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for compiling an app with filters, which takes a second per megabyte of module plus filter start-up.
 const COMPILE_FILTERS_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long unassigned apps that were running before the node became this member are kept. A node that has just joined
-/// a cluster receives its assignments one by one, and may already be serving those apps.
+/// Grace period after a node joins a cluster, during which apps that it was already running are kept even though they
+/// are not assigned to it. Its assignments arrive one by one, and may include those apps.
 const INHERITED_GRACE_PERIOD: Duration = Duration::from_secs(60);
-/// Minimum interval between two checks for finished bakes; each check scans all records and syncs to disk.
+/// Minimum interval between two scans for generations that have served for `rollout.min_healthy` without a crash; each
+/// scan reads all generation records and syncs to disk.
 const BAKE_CHECK_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// A worker thread that has made no progress for this long is suspected of having stalled.
 const STALL_SUSPECTED: Duration = Duration::from_secs(2);
@@ -116,7 +117,7 @@ pub(crate) struct Agent {
     dirty: BTreeSet<AppName>,
     /// Changed apps that the agent has not reconciled yet.
     pending: BTreeSet<AppName>,
-    /// Shared ports that stay closed at start-up until the agent has reconciled all of their apps.
+    /// Ports shared by several apps, which stay closed at start-up until the agent has reconciled all of those apps.
     deferred_ports: SharedPorts,
     /// Apps that run here although some of their hosts have no certificate yet.
     missing_certificates: BTreeSet<AppName>,
@@ -127,11 +128,13 @@ pub(crate) struct Agent {
     secrets: Arc<DecryptedSecrets>,
     records: GenerationRecords,
     crash_journal: CrashJournal,
-    /// When to next check for finished bakes; `None` if no generation is baking.
+    /// When to next check for new generations that have served for `rollout.min_healthy` without a crash; `None` if no
+    /// generation is in that period.
     next_bake_end: Option<Instant>,
     started: Instant,
     probes: Probes,
-    /// Apps that were running before the node became this member, and that are not assigned to it yet.
+    /// Apps that were already running when the node received its current cluster identity, and that are not assigned to
+    /// it yet.
     inherited: BTreeSet<AppName>,
     inherited_at: Instant,
     /// ACME challenge responses and their ports.
@@ -270,7 +273,8 @@ impl Agent {
         self.proxy.defer_listening(self.deferred_ports.waiting());
     }
 
-    /// Switches to a new member identity. Running apps count as inherited until they are assigned to this node.
+    /// Switches the agent to a new node id in the cluster. Apps that are already running are marked as inherited until
+    /// they are assigned to this node.
     fn become_member(&mut self, me: NodeId) {
         self.me = me;
         self.inherited = self.proxy.apps().iter().filter_map(|app| AppName::parse(app).ok()).collect();
@@ -286,8 +290,8 @@ impl Agent {
         self.pending.extend(self.all_apps());
     }
 
-    /// Recomputes the digests of generations that a previous agent left running on the proxy, since only that agent had
-    /// them.
+    /// Recomputes the spec and configuration digests of generations that a previous agent instance left running on the
+    /// proxy; they were lost with that agent.
     async fn recover_digests(&mut self) {
         let fleet = self.desired_state.borrow().fleet.clone();
         for key in self.proxy.status().iter().filter_map(plan::key) {
@@ -463,8 +467,8 @@ impl Agent {
         }
     }
 
-    /// Adopts inherited apps that are now assigned to this node. Preparing a running generation again only verifies
-    /// that it matches the assignment.
+    /// Takes over apps that were running before the node joined the cluster and are now assigned to it. Preparing a
+    /// running generation again only verifies that it matches the assignment.
     async fn adopt_inherited(&mut self, fleet: &Fleet, desired: &Assignments, apps: &BTreeSet<AppName>) {
         if self.inherited_at.elapsed() > INHERITED_GRACE_PERIOD {
             self.inherited.clear();
@@ -604,7 +608,8 @@ impl Agent {
         }
     }
 
-    /// Starts the bake timer of an activating generation. It has survived once it has served for `rollout.min_healthy`.
+    /// Starts the crash observation timer of a newly activated generation, which is considered stable once it has
+    /// served for `rollout.min_healthy`.
     fn start_bake(&mut self, fleet: &Fleet, key: &GenerationKey) {
         let Some(generation) = fleet.generations.get(key) else { return };
         #[cfg(feature = "test-hooks")]
@@ -661,7 +666,7 @@ impl Agent {
         }
     }
 
-    /// Publishes what this node reports about these apps.
+    /// Updates the state of the given apps in this node's report to the leader.
     fn publish(&mut self, fleet: &Fleet, apps: &BTreeSet<AppName>) {
         let status = self.status(apps);
         let running: BTreeMap<GenerationKey, &GenerationStatus> =

@@ -49,10 +49,11 @@ use sync::SyncError;
 const LIVENESS_INTERVAL: Duration = Duration::from_millis(100);
 /// How often a balancer is polled when the desired state has not changed.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Backoff after a failed sync; doubles with each further failure up to `BACKOFF_MAX`.
+/// Initial backoff after a failed sync with an external load balancer; doubles with each further failure up to
+/// `BACKOFF_MAX`.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
-/// Timeout for a sync that runs on another node.
+/// Timeout for a load balancer sync that runs on another node.
 const REMOTE_SYNC_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for confirming this node's leadership with a quorum.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -117,7 +118,8 @@ fn publish(state: &Balancers, fleet: &flotilla_raft_store::Fleet, is_leader: boo
 struct SyncController {
     term: u64,
     since: Instant,
-    /// The live nodes, and whether non-reporting nodes counted as down, when the services were last computed.
+    /// The live nodes, and whether nodes without a report counted as down, when the load balancers' desired services
+    /// were last computed.
     last_liveness: Option<(Vec<NodeId>, bool)>,
     /// The task of each balancer, with the settings that it was started with.
     syncs: BTreeMap<String, (Arc<Balancer>, AbortHandle)>,
@@ -286,7 +288,8 @@ impl BalancerSync {
         }
     }
 
-    /// Tracks agent checks: balancers poll the nodes, and the nodes report which drains the balancers have received.
+    /// Tracks HAProxy agent checks: load balancers poll the nodes, and each node reports which `drain` responses the
+    /// balancers have received.
     async fn watch_agent_checks(mut self) {
         let mut reports = self.state.reports.changes();
         loop {

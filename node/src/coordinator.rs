@@ -38,8 +38,8 @@ use dirty_set::DirtySet;
 use plan::Plan;
 use window::BakeWindows;
 
-/// Interval of replanning when nothing changes, because bakes, deadlines and heartbeat timeouts expire without a
-/// notification.
+/// How often the coordinator plans when nothing changes, because rollout observation periods, deadlines and heartbeat
+/// timeouts expire without a notification.
 const TICK: Duration = Duration::from_millis(100);
 /// Delay after a proposal with an unknown outcome. The fleet state is read again before the next proposal.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -137,7 +137,7 @@ pub(crate) async fn run(context: CoordinatorContext) -> anyhow::Result<()> {
 struct Coordinator {
     term: u64,
     since: Instant,
-    /// When the wall-clock offset was last proposed.
+    /// When this leader last proposed a correction of the offset between the fleet clock and the wall clock.
     clock_corrected_at: Instant,
     /// When the last rebalance check started.
     rebalanced_at: Instant,
@@ -161,7 +161,7 @@ struct Coordinator {
 /// The state that a rebalance check depends on.
 #[derive(PartialEq)]
 struct RebalanceInputs {
-    /// Log index of the fleet.
+    /// The Raft log index of the fleet state that the rebalance check used.
     index: u64,
     live: BTreeSet<NodeId>,
     lost: BTreeSet<NodeId>,

@@ -3,8 +3,6 @@
 //! The error code is sent in the `flotilla-code` metadata, and the hint in `flotilla-help` (percent-encoded, because
 //! metadata is ASCII). `flotilla explain CODE` prints the long explanation.
 
-use std::fmt::Write as _;
-
 use flotilla_raft_store::{NodeId, ProposeError, Rejection, TooNew};
 use flotilla_spec::AppName;
 use tonic::{Code, Status};

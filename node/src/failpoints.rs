@@ -11,7 +11,8 @@ pub enum Failpoint {
     Compile,
     /// A generation is about to take traffic.
     Serve,
-    /// This process has just received the old process's sockets in a hot restart. The hook gets no labels.
+    /// Failpoint reached when this process has just received the old process's sockets in a hot restart. The failpoint
+    /// callback gets no spec labels.
     TakeOver,
 }
 
@@ -20,7 +21,7 @@ pub type Hook = fn(Failpoint, &BTreeMap<String, String>, &dyn Fn());
 
 static HOOK: OnceLock<Hook> = OnceLock::new();
 
-/// Installs the hook of this process. Later calls have no effect.
+/// Installs the failpoint callback for this process. Later calls have no effect.
 pub fn install(hook: Hook) {
     HOOK.get_or_init(|| hook);
 }

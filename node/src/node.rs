@@ -147,7 +147,7 @@ struct MemberTasks {
 
 struct Node {
     shared: NodeContext,
-    /// These three are set together, by `publish`.
+    /// Publishes the node's Raft replica. `publish` sets it together with `balancers` and `control_plane`.
     replica: watch::Sender<Option<Arc<Replica>>>,
     balancers: watch::Sender<Option<Arc<Balancers>>>,
     control_plane: watch::Sender<Option<Arc<ControlPlane>>>,
@@ -341,8 +341,8 @@ impl Node {
         Ok(())
     }
 
-    /// Starts the agent with the state `served`, unless it is already running. From then on the node serves traffic
-    /// even if the store fails.
+    /// Starts the agent, which applies the fleet state to the local proxy, with the last known good state `served`,
+    /// unless it is already running. From then on the node serves traffic even if the Raft store fails.
     fn start_agent(&mut self, served: LastKnownGood) -> ServingState {
         if let Some(serving) = self.serving.borrow().clone() {
             return serving;
@@ -423,7 +423,7 @@ impl Node {
 
     async fn create_store(&mut self, identity: &Identity) -> anyhow::Result<()> {
         let config = &self.shared.config;
-        let opened = Store::create(&config.data_dir, identity, disk::store_options(&config))
+        let opened = Store::create(&config.data_dir, identity, disk::store_options(config))
             .await
             .context("failed to create the store")?;
         self.start_replica(opened).await
@@ -561,7 +561,7 @@ fn task_result(ended: Result<anyhow::Result<()>, JoinError>) -> anyhow::Result<(
     ended?
 }
 
-/// Waits for the next member task to finish; `None` if there are none.
+/// Waits for the next of the tasks that use the Raft replica to finish; `None` if there are none.
 async fn next_member_task(
     member_tasks: &mut Option<MemberTasks>,
 ) -> Option<Result<anyhow::Result<()>, JoinError>> {

@@ -54,16 +54,16 @@ pub struct Member {
     reports: Arc<Reports>,
     lost_after: Duration,
     proxy: Mutex<FakeProxy>,
-    /// Sequence number of the last report.
+    /// Sequence number of the last status report that this member sent to the leader.
     sequence: AtomicU64,
     tasks: JoinSet<anyhow::Result<()>>,
     verdict: watch::Sender<Option<Verdict>>,
 }
 
-/// Why a membership ends.
+/// Why a node stops being a member of its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// The node sets its store aside and rejoins `cluster` under a new id.
+    /// The node moves its Raft store to a backup location and rejoins `cluster` under a new id.
     Rejoin {
         cluster: ClusterId,
         has_diverged: bool,
@@ -76,7 +76,7 @@ pub enum Verdict {
 #[derive(Clone)]
 pub struct Poller<R> {
     pub seeds: Vec<String>,
-    /// Sends a `Recall` request to the node at an address.
+    /// Sends a `Recall` request, which queries what a peer has recorded about this member, to the node at an address.
     pub recall: R,
 }
 
@@ -115,7 +115,7 @@ impl Verdict {
 pub struct Store {
     pub fleet: watch::Receiver<Arc<Fleet>>,
     pub log_end: LogEnd,
-    /// The persisted high-water marks of the other members.
+    /// The highest log index that each other member is known to have stored, as persisted on disk.
     pub progress: Vec<Reached>,
 }
 
@@ -294,8 +294,8 @@ impl Member {
         Some((self.replica.leader().filter(|_| !self.replica.consistency.is_stale())?, NodeReport(report)))
     }
 
-    /// Handles a report. Returns the voters' high-water marks for the sender to store; `None` unless this member is the
-    /// leader and has a quorum.
+    /// Handles a member's status report. Returns the highest known log index of each voter, for the sender to store;
+    /// `None` unless this member is the leader and has a quorum.
     pub fn handle_report(&self, from: NodeId, report: NodeReport) -> Option<Vec<Reached>> {
         self.reports.insert(from, report.0, Instant::now());
         (self.leader_term().is_some() && self.replica.has_quorum()).then(|| self.replica.share_progress())
@@ -312,7 +312,7 @@ impl Member {
         self.replica.progress_of(node)
     }
 
-    /// The high-water marks of the other members, as this member would persist them.
+    /// The highest log index that each other member is known to have stored, as this member would persist it.
     pub fn progress(&self) -> Vec<Reached> {
         self.replica.progress.all()
     }

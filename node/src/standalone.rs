@@ -37,7 +37,7 @@ pub struct Standalone {
     modules: FilterModules,
 }
 
-/// What one [`Standalone::apply`] did.
+/// The changes that one call of [`Standalone::apply`] made to the served apps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Applied {
     pub changed: Vec<AppName>,

@@ -113,7 +113,8 @@ fn command(app: u64) -> Command {
     }
 }
 
-/// Returns the number of writes completed within `RUN_TIME`, and the fsync durations.
+/// Benchmarks writes through a single-node Raft cluster. Returns the number of writes completed within `RUN_TIME`, and
+/// the fsync durations.
 async fn raft(writers: u64, grouped: bool) -> (u64, Syncs) {
     let (opened, syncs, _dir) = open().await;
     let config = Arc::new(recommended_config(Timings::faster(5)));
@@ -149,7 +150,7 @@ async fn raft(writers: u64, grouped: bool) -> (u64, Syncs) {
     (written, syncs)
 }
 
-/// The network of a single-node cluster.
+/// A stub Raft network for a single-node cluster, which has no peers.
 #[derive(Clone, Copy)]
 struct NoNetwork;
 

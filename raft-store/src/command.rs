@@ -62,7 +62,8 @@ pub enum Change {
     },
     /// Readmits a node under a new id, which replaces its old one.
     ReplaceMember(Box<ReplaceMember>),
-    /// Clears alarms about stores that were set aside.
+    /// Clears alarms that were raised when a node's Raft store diverged from the cluster and was moved to a backup
+    /// directory.
     ClearAlarms {
         ids: Vec<u64>,
     },
@@ -106,7 +107,7 @@ pub enum Change {
     DrainNode {
         node: NodeId,
         deadline: Duration,
-        /// How long the node must go without a new session before it counts as quiet.
+        /// How long a draining node must receive no new session before its existing connections start to be closed.
         quiet: Duration,
         /// Whether the node leaves the cluster after the drain.
         leaves: bool,
@@ -122,7 +123,7 @@ pub enum Change {
     RestoreApps {
         apps: Vec<RestoreApp>,
     },
-    /// Stores a part of a backup that takes effect later.
+    /// Stores the port reservations or a load balancer from a backup, which take effect later in the restore.
     Restore(RestoreChange),
     DeleteApp {
         app: AppName,
@@ -153,8 +154,8 @@ pub enum Change {
         target: String,
         order: TargetOverride,
     },
-    /// Like `SetTarget`, for a target that is in the serving spec but not in the latest one, as during a rollout or
-    /// after a failed one.
+    /// Drains, undrains or reweights a target that is in the serving spec but not in the latest one, as during a
+    /// rollout or after a failed one.
     SetServingTarget {
         app: AppName,
         target: String,
@@ -242,10 +243,11 @@ pub struct RestoreApp {
 /// A decision of the coordinator, the task on the leader that drives rollouts, drains and scaling.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Transition {
-    /// Atomically advances per-node steps of the rollout to `generation`; each node's desired state follows its step.
-    /// `why` is the reason, recorded in events, why nodes that finished their bake were allowed to proceed.
+    /// Atomically advances the progress of individual nodes in the rollout to `generation`, and updates their desired
+    /// state to match. `why` is the reason, recorded in events, why nodes that finished their monitoring period were
+    /// allowed to proceed.
     Advance { app: AppName, generation: GenerationId, steps: Vec<(NodeId, Step)>, why: String },
-    /// Completes a rollout in which every step is done, except on nodes that are down. The generation becomes the
+    /// Completes a rollout that has finished on every node, except those that are down. The new generation becomes the
     /// serving one and all others drain; a node that was down serves it when it returns.
     Complete { app: AppName, generation: GenerationId },
     /// Starts a rollback: nodes return to the rollout's `from` generation. If there is none, the rollout fails.
@@ -384,7 +386,7 @@ pub enum Rejection {
     Team { why: String },
     #[error("{why}")]
     QuotaExceeded { why: String },
-    /// Another term took control after the coordinator had proposed the command.
+    /// A leader of another Raft term became the rollout coordinator after this command was proposed.
     #[error("term {proposed} has ended: the current term is {current}")]
     StaleTerm { proposed: u64, current: u64 },
     /// The state changed after the command was planned, so its preconditions no longer hold.

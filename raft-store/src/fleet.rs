@@ -99,7 +99,8 @@ pub struct Fleet {
     pub absences: BTreeMap<NodeId, Absence>,
     /// Voter preferences set by operators. The cluster decides automatically whether other members vote.
     pub ballots: BTreeMap<NodeId, VoterPreference>,
-    /// Disaster recoveries, members that rejoined under a new id, and alarms about their old stores.
+    /// The records of disaster recoveries, of members that rejoined under a new id, and of alarms about their old Raft
+    /// stores.
     pub recovery: Arc<Recovery>,
     pub apps: OrdMap<AppName, Arc<App>>,
     pub generations: OrdMap<(AppName, GenerationId), Arc<Generation>>,

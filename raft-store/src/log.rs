@@ -32,7 +32,8 @@ const READ_BYTES_MAX: usize = 1 << 20;
 pub struct LogStore {
     engine: Engine,
     writer: Writer,
-    /// Last field, so that the directory is unlocked only after sled was dropped.
+    /// The lock on the data directory. It is the last field, so that the directory is unlocked only after the sled
+    /// database is dropped.
     _lock: Arc<DirLock>,
 }
 

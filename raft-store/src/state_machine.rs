@@ -60,7 +60,8 @@ pub struct State {
 struct Disk {
     snapshots: Arc<Snapshots>,
     writer: Writer,
-    /// Last field, so that the directory is unlocked only after everything else was dropped.
+    /// The lock on the data directory. It is the last field, so that the directory is unlocked only after everything
+    /// else is dropped.
     _lock: Arc<DirLock>,
 }
 

@@ -23,7 +23,7 @@ mod store_support;
 
 const LAST: u64 = 119;
 
-/// 120 committed entries, snapshots after 40 and 80, a vote in term 6.
+/// Creates a test store with 120 committed entries, snapshots after entries 40 and 80, and a vote in term 6.
 async fn store() -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     let mut opened = create(dir.path()).await;
@@ -43,7 +43,8 @@ enum Outcome {
     Lost,
 }
 
-/// Opens a copy of `store` after `damage`. Panics on any outcome that is not allowed.
+/// Copies `store`, corrupts the copy with `damage`, and opens it. Panics if the result is not one of the permitted
+/// outcomes.
 async fn outcome(store: &TempDir, what: impl std::fmt::Display, damage: impl FnOnce(&Path)) -> Outcome {
     // sled panics on some kinds of corruption, and the store catches the panic.
     flotilla_panics::allow("/sled-");

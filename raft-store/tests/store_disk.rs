@@ -93,7 +93,7 @@ async fn each_append_is_one_observed_sync() {
 struct SmallDisk(tempfile::TempDir);
 
 impl SmallDisk {
-    /// Returns `None` without permission to mount.
+    /// Mounts a small tmpfs for the test. Returns `None` without permission to mount.
     fn mount() -> Option<Self> {
         let dir = tempfile::tempdir().unwrap();
         let mounted = Command::new("mount")
@@ -162,7 +162,8 @@ fn fill(path: &Path, leave: u64) {
     file.set_len(len.saturating_sub(leave)).unwrap();
 }
 
-/// Only one of three voters survives. Its last entry is not known to be committed, but may have been acknowledged.
+/// Checks that the only survivor of three voters recovers the cluster with its entire log. Its last entry is not known
+/// to be committed, but may have been acknowledged.
 #[tokio::test]
 async fn a_survivor_recovers_the_cluster_with_its_entire_log() {
     let dir = tempfile::tempdir().unwrap();

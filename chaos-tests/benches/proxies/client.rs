@@ -25,7 +25,7 @@ const UPGRADE: &str = "Connection: upgrade\r\nUpgrade: websocket\r\nSec-WebSocke
     Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
 const PING: [u8; 64] = *b"0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 
-/// The destination, type and rate of a load.
+/// The destination, type and rate of the traffic that a benchmark generates.
 #[derive(Clone, Debug)]
 pub(crate) struct Load {
     pub(crate) address: SocketAddr,
@@ -52,7 +52,7 @@ pub(crate) enum Exchange {
     Ping,
     /// Connect, one 64-byte echo round trip, close.
     Connect,
-    /// Receive an endless stream.
+    /// A download of an endless byte stream.
     Bulk,
 }
 

@@ -31,8 +31,8 @@ use crate::{
 /// Request rate through node 1, which receives all of the traffic and runs a third of the apps.
 const PER_SECOND: f64 = 4_000.0;
 const CLIENTS: usize = 64;
-/// Together with the app under load, the maximum for a region. Each app has one replica, so that a node opens only a
-/// third of the ports: a port costs two file descriptors per worker.
+/// Number of background apps: together with the app under load, the maximum for a region. Each app has one replica, so
+/// that a node opens only a third of the ports: a port costs two file descriptors per worker.
 const APPS: usize = 9_999;
 /// The run fails unless all apps are serving within this time.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(240);

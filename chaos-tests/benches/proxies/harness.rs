@@ -23,7 +23,8 @@ use crate::client::{Clients, Load, LoadResult};
 const FIRST_CLIENT_TOKEN: usize = 1 << 30;
 /// Bytes that a target connection writes before it yields to the others.
 const WRITE_BUDGET_BYTES: usize = 1 << 20;
-/// How long a load that yields the CPU sleeps between polls: a hundredth of the latencies that it measures.
+/// How long the load generator sleeps between polls when it does not busy-poll: a hundredth of the latencies that it
+/// measures.
 const YIELD_INTERVAL: Duration = Duration::from_micros(30);
 pub(crate) const LARGE: usize = 64 * 1024;
 pub(crate) const HUGE: usize = 1024 * 1024;
@@ -31,14 +32,15 @@ const SWITCHING_PROTOCOLS: &[u8] =
     b"HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\
     Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\n";
 
-/// The behaviour of a target.
+/// The behaviour of a benchmark's backend server: HTTP, echo or an endless stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TargetKind {
-    /// `/` = 11 bytes, `/64k`, `/1m`, `/page` = a text, `/ws` = a WebSocket. A PUT has a body of [`HUGE`] bytes.
+    /// An HTTP backend that serves `/` (11 bytes), `/64k`, `/1m`, `/page` (text) and `/ws` (a WebSocket). A PUT has a
+    /// body of [`HUGE`] bytes.
     Http,
-    /// Echoes what it receives.
+    /// A backend that echoes the bytes it receives.
     Echo,
-    /// Sends an endless stream.
+    /// A backend that sends an endless byte stream.
     Source,
 }
 
@@ -46,7 +48,7 @@ pub(crate) struct Harness {
     poll: Poll,
     slots: BTreeMap<usize, Slot>,
     last_token: usize,
-    /// Tokens of connections that used up their write budget and have more to send.
+    /// The mio tokens of connections that used up their write budget and have more to send.
     ready_queue: Vec<usize>,
     responses: Responses,
     scratch: Vec<u8>,

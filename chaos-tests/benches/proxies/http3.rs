@@ -34,7 +34,7 @@ use crate::{
     ratio::median,
 };
 
-/// Concurrent connections, and concurrent requests on each open connection.
+/// Number of concurrent connections, and of concurrent requests on each open connection.
 const CONNECTIONS: usize = 16;
 const REQUESTS: usize = 8;
 

@@ -52,7 +52,7 @@ use self::{
 /// Environment variable that is set once this program has re-executed itself pinned to a CPU.
 const PINNED_VARIABLE: &str = "FLOTILLA_BENCH_PINNED";
 
-/// Number of rounds for rows that need a fresh proxy process. Memory varies much less than CPU time.
+/// Number of rounds for benchmark cases that need a fresh proxy process. Memory varies much less than CPU time.
 const FRESH_ROUNDS: usize = 3;
 /// Number of runs after which the proxies are restarted, so that no result depends on a single process.
 const RUNS_PER_PROCESS: usize = 8;

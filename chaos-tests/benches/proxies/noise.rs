@@ -5,7 +5,8 @@ use std::{fs, sync::Mutex, time::Instant};
 /// `USER_HZ`, the unit of CPU times in `/proc`. User space sees the same value on every Linux system (proc(5)).
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// CPU seconds of the workers of proxies. A proxy is killed before it reaps them, so the kernel adds their time to no parent.
+/// CPU seconds used by the proxies' worker processes. A proxy is killed before it reaps its workers, so the kernel adds
+/// their time to no parent.
 static WORKER_SECONDS: Mutex<f64> = Mutex::new(0.0);
 
 /// Counts the CPU time of a proxy's worker processes as part of the benchmark.

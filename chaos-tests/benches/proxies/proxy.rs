@@ -16,7 +16,7 @@ use tempfile::TempDir;
 use crate::harness::Harness;
 
 pub(crate) const FLOTILLA: &str = env!("CARGO_BIN_EXE_flotilla-under-test");
-/// Another build to compare with, found on the `PATH`.
+/// The executable name of another Flotilla build to benchmark against, found on the `PATH`.
 pub(crate) const BEFORE: &str = "flotilla-before";
 /// nginx directives that proxy a request over keep-alive connections, without buffering bodies in temporary files.
 pub(crate) const NGINX_PASS: &str =
@@ -24,7 +24,7 @@ pub(crate) const NGINX_PASS: &str =
     proxy_buffer_size 8k; proxy_buffers 8 32k; proxy_busy_buffers_size 128k; proxy_max_temp_file_size 0;
     proxy_request_buffering off; client_body_buffer_size 128k; client_max_body_size 0;";
 
-/// Addresses of the targets of each kind.
+/// Addresses of the HTTP, echo and streaming backends that the proxy forwards to.
 pub(crate) struct Targets {
     pub(crate) http: Vec<SocketAddr>,
     pub(crate) echo: Vec<SocketAddr>,
@@ -67,7 +67,7 @@ pub(crate) struct ProxyUnderTest {
     start: fn(&ProxySettings<'_>) -> Command,
 }
 
-/// Flotilla must be first.
+/// The proxies that the benchmark compares. Flotilla must be first.
 pub(crate) const PROXIES: [ProxyUnderTest; 5] = [
     ProxyUnderTest {
         name: "flotilla",

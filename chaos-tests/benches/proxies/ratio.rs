@@ -6,10 +6,11 @@ use flotilla_chaos_tests::estimate::Estimate;
 
 use crate::row::{Measurement, Row};
 
-/// The factor by which a ratio may exceed its baseline, in addition to the confidence intervals.
+/// The factor by which Flotilla's benchmark ratio to another proxy may exceed its baseline, in addition to the
+/// confidence intervals.
 const TOLERANCE: f64 = 1.05;
 
-/// One sample per round for each row and proxy. The first proxy is Flotilla.
+/// The benchmark results: one sample per round for each benchmark case and proxy. The first proxy is Flotilla.
 pub(crate) struct Results {
     proxies: Vec<&'static str>,
     by_row: BTreeMap<String, Vec<Vec<f64>>>,
@@ -71,14 +72,16 @@ impl Results {
         }
     }
 
-    /// Returns the ratio for a name of the form `row/proxy`.
+    /// Returns the ratio of Flotilla's result to another proxy's, for a name of the form `row/proxy`, where `row` is
+    /// the benchmark case.
     pub(crate) fn ratio(&self, name: &str) -> Option<Estimate> {
         let (row, proxy) = name.split_once('/')?;
         let proxy = self.proxies.iter().position(|known| *known == proxy)?;
         self.by_row.contains_key(row).then(|| self.ratio_to(row, proxy))
     }
 
-    /// Returns the median of the per-round ratios, because noise in a round affects both proxies.
+    /// Returns the ratio of Flotilla's result to another proxy's, as the median of the per-round ratios, because noise
+    /// in a round affects both proxies.
     fn ratio_to(&self, row: &str, proxy: usize) -> Estimate {
         let samples = &self.by_row[row];
         let ratios: Vec<f64> =
@@ -99,7 +102,8 @@ impl Results {
         fs::write(file, self.names().into_iter().map(line).collect::<String>()).unwrap();
     }
 
-    /// Returns the names of the ratios that have regressed. Those missing from the baseline are printed, and pass.
+    /// Returns the names of the benchmark ratios (Flotilla to another proxy) that have regressed. Ratios missing from
+    /// the baseline are printed, and pass.
     pub(crate) fn regressions(&self, baseline: &BTreeMap<String, Estimate>) -> Vec<String> {
         let is_worse = |name: &String| match baseline.get(name) {
             Some(known) => self.ratio(name).is_some_and(|ratio| ratio.exceeds(*known, TOLERANCE)),

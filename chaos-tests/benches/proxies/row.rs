@@ -16,7 +16,8 @@ use crate::{
 const WARM_UP: Duration = Duration::from_millis(300);
 /// The load at which tail latencies are compared, as a fraction of the slowest proxy's capacity.
 const TAIL_LOAD: f64 = 0.6;
-/// Number of clients that send one request per second, which is longer than Flotilla keeps a task for an idle connection.
+/// Number of clients that send one request per second. That interval is longer than Flotilla keeps a task for an idle
+/// connection.
 const SLOW_CLIENTS: usize = 2_000;
 /// Number of idle connections. At L4, each costs two file descriptors in the proxy and two in this program.
 const IDLE_CLIENTS: usize = 4_000;
@@ -27,7 +28,7 @@ const GIB: f64 = (1u64 << 30) as f64;
 
 pub(crate) struct Row {
     pub(crate) name: &'static str,
-    /// The description printed in the table.
+    /// The description of the benchmark case, printed in the results table.
     pub(crate) description: &'static str,
     workload: Workload,
 }
@@ -38,16 +39,16 @@ enum Workload {
     Operations(Exchange, usize),
     /// CPU seconds per 100,000 operations, with clients that send one request per second.
     Slow(Exchange),
-    /// CPU seconds per GiB.
+    /// Measures the proxy's CPU seconds per GiB transferred.
     Bytes(Exchange, usize),
     /// Like [`Workload::Operations`], over TLS with `wrk` as the client.
     Tls,
     Handshakes,
-    /// CPU seconds per 100,000 requests, from `h2load` with these options.
+    /// Measures CPU seconds per 100,000 cleartext HTTP/2 requests, sent by `h2load` with the given options.
     H2c([&'static str; 2]),
-    /// Microseconds from a request's scheduled start, at 60 % of the slowest proxy's capacity.
+    /// Measures tail latency in microseconds from a request's scheduled start, at 60 % of the slowest proxy's capacity.
     TailLatency(Exchange, usize),
-    /// KiB per idle connection.
+    /// Measures the proxy's memory in KiB per idle connection.
     IdleMemory(Exchange),
 }
 
@@ -101,10 +102,10 @@ pub(crate) struct Capacity {
     pub(crate) echo: f64,
 }
 
-/// The result of one run of a row against one proxy.
+/// The result of one run of a benchmark case against one proxy.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Measurement {
-    /// The measured values, each with a suffix for the row name.
+    /// The measured values, each with a suffix that is appended to the name of the benchmark case.
     pub(crate) values: Vec<(&'static str, f64)>,
     rate: f64,
     /// Average number of CPUs that the proxy used.
@@ -130,13 +131,14 @@ impl Row {
         matches!(self.workload, Workload::TailLatency(..))
     }
 
-    /// Memory is measured in a process that has run no other workload.
+    /// Whether this benchmark case needs a fresh proxy process. Memory is measured in a process that has run no other
+    /// workload.
     pub(crate) fn needs_fresh_proxy(&self) -> bool {
         matches!(self.workload, Workload::IdleMemory(_))
     }
 
-    /// Number of bursts into which a round is split. The speed of a virtual machine changes within seconds, so the
-    /// proxies alternate as often as the workload allows.
+    /// Number of bursts into which a benchmark round is split. The speed of a virtual machine changes within seconds,
+    /// so the proxies alternate as often as the workload allows.
     pub(crate) fn bursts(&self) -> u8 {
         match self.workload {
             Workload::Operations(..) | Workload::Bytes(..) | Workload::H2c(_) => 4,
@@ -148,7 +150,8 @@ impl Row {
         }
     }
 
-    /// Number of runs per proxy for this many rounds. Memory hardly varies, and tail latency varies most.
+    /// Number of runs per proxy for the given number of benchmark rounds. Memory hardly varies between runs, and tail
+    /// latency varies most.
     pub(crate) fn runs(&self, rounds: usize) -> usize {
         match self.workload {
             Workload::IdleMemory(_) => rounds.min(crate::FRESH_ROUNDS),

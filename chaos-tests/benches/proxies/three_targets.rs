@@ -15,7 +15,7 @@ use crate::{
 
 const REQUESTS: u64 = 100_000;
 const CONNECTIONS: usize = 250;
-/// This experiment needs more runs than the default of seven rounds.
+/// Minimum number of runs of the three-target benchmark, which needs more than the default of seven rounds.
 const RUNS_MIN: usize = 20;
 
 type Tool = (&'static str, fn(&mut Harness, &str) -> LoadResult);

@@ -67,7 +67,7 @@ static CHILD_PANICS: LazyLock<PathBuf> = LazyLock::new(|| {
     path
 });
 
-/// Watches one test, and panics when it is dropped if anything else has panicked.
+/// A guard for one test. When dropped, it fails the test if another thread, task or child process has panicked.
 pub struct Guard(String);
 
 impl Guard {
@@ -138,7 +138,7 @@ pub fn report_to_parent() {
 }
 
 struct Test {
-    /// The name of its thread, which the harness takes from the test.
+    /// The name of the test's thread, which the test harness sets to the test name.
     name: String,
     allowed: Vec<&'static str>,
     panics: Vec<String>,
@@ -152,7 +152,8 @@ impl RunningTests {
         self.0.iter().position(|test| test.name == name)
     }
 
-    /// Records a panic for the test of this name. If there is none, it is recorded for all tests.
+    /// Records a panic for the running test called `name`. If there is no such test, the panic is recorded for all
+    /// running tests.
     fn report(&mut self, name: &str, message: &str) {
         let (suspects, note) = match self.find(name) {
             Some(at) => (&mut self.0[at..=at], ""),

@@ -57,7 +57,7 @@ mod samples {
         assert!(command("child").output().unwrap().status.success());
     }
 
-    /// Stands in for the `main` of a program, so it has no guard.
+    /// Acts as the `main` function of a child process, so it runs without a panic guard.
     #[core::prelude::v1::test]
     #[ignore = "run by the test above"]
     fn child() {

@@ -41,7 +41,7 @@ impl From<ErrorClass> for Outcome {
 /// Number of failures that the report shows in detail. Further ones are only counted.
 const DETAILS_MAX: usize = 10;
 
-/// The statistics of a load.
+/// The outcome counts and latencies collected by a load generator.
 #[derive(Debug)]
 pub(super) struct LoadStats {
     outcomes: BTreeMap<Outcome, u64>,

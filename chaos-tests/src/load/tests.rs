@@ -48,7 +48,12 @@ async fn each_kind_of_echo_failure_is_classified_correctly() {
     let closed = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     check(Load::tcp([closed]), Outcome::Refused).await;
     check(Load::tcp([server(reset)]), Outcome::Reset).await;
-    check(Load::tcp([responding_with("000")]), Outcome::Eof).await;
+    let truncating = server(|mut stream| {
+        let mut request = [0; 64];
+        stream.read_exact(&mut request).unwrap();
+        stream.write_all(&request[..3]).unwrap();
+    });
+    check(Load::tcp([truncating]), Outcome::Eof).await;
     check(Load::tcp([responding_with([b'x'; 64])]), Outcome::Mismatch).await;
     let silent = server(|mut stream| drop(stream.read_to_end(&mut Vec::new())));
     check(Load::tcp([silent]), Outcome::Timeout).await;
@@ -84,7 +89,8 @@ async fn each_kind_of_http_failure_is_classified_correctly() {
     }
 }
 
-/// Responds correctly, and closes after `per_connection` requests; with `announce`, it sends `Connection: close` first.
+/// Starts an HTTP origin that responds correctly, and closes each connection after `per_connection` requests; with
+/// `announce`, it sends `Connection: close` first.
 fn closing_origin(per_connection: usize, announce: bool) -> SocketAddr {
     server(move |mut stream| {
         for served in 1..=per_connection {

@@ -56,7 +56,7 @@ pub struct Http {
 #[derive(Debug)]
 struct State {
     name: HeaderValue,
-    /// The status of every response, or 0 for normal behaviour.
+    /// The status code that the test origin returns for every request, or 0 for normal behaviour.
     forced_status: AtomicU16,
     requests: AtomicU64,
     connections: AtomicU64,
@@ -209,7 +209,7 @@ async fn verify_upload(mut body: Incoming) -> Result<BoxResponse, hyper::Error> 
     Ok(text(format!("{} {:08x}\n", pattern.position(), crc.finalize())))
 }
 
-/// A body with `remaining` bytes of the pattern and an exact size hint.
+/// An HTTP body with `remaining` bytes of a repeating test pattern and an exact size hint.
 struct PatternBody {
     remaining: u64,
     pattern: Pattern,

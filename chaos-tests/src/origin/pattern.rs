@@ -1,7 +1,7 @@
 //! A byte pattern that depends on the stream position, to detect lost, duplicated or reordered data.
 
-/// Length of the pattern in bytes before it repeats. It is prime, so that consecutive power-of-two buffers never have
-/// the same contents.
+/// Length in bytes of the test data pattern before it repeats. It is prime, so that consecutive power-of-two buffers
+/// never have the same contents.
 const PERIOD: usize = 65_521;
 
 /// Generates a stream of any length chunk by chunk, or verifies a received stream.
@@ -29,14 +29,15 @@ impl Pattern {
         self.position
     }
 
-    /// Returns the next bytes, at most `max`; never empty unless `max` is 0.
+    /// Returns the next bytes of the test data pattern, at most `max`; never empty unless `max` is 0.
     pub fn next(&mut self, max: u64) -> &[u8] {
         let chunk = self.peek(usize::try_from(max).unwrap_or(usize::MAX));
         self.position += (chunk.end - chunk.start) as u64;
         &self.period[chunk]
     }
 
-    /// Compares the next bytes of a stream with the pattern. The error is the position of the first mismatch.
+    /// Compares the next bytes of a stream with the expected test data pattern. The error is the position of the first
+    /// mismatch.
     pub fn check(&mut self, mut bytes: &[u8]) -> Result<(), u64> {
         while !bytes.is_empty() {
             let expected = &self.period[self.peek(bytes.len())];

@@ -6,7 +6,7 @@ use std::{
     sync::atomic::{AtomicU32, Ordering},
 };
 
-/// A block is reserved by listening on this port at its last address.
+/// The port on which a test listens, at the last address of a block of loopback addresses, to reserve that block.
 const LOCK_PORT: u16 = 7399;
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
@@ -15,12 +15,12 @@ static NEXT: AtomicU32 = AtomicU32::new(0);
 pub struct AddressBlock {
     second: u8,
     third: u8,
-    /// The listener that reserves the block. The kernel closes it however the process exits.
+    /// The listener that reserves a block of loopback addresses. The kernel closes it however the process exits.
     _lock: TcpListener,
 }
 
 impl AddressBlock {
-    /// Reserves a free block until the value is dropped.
+    /// Reserves a free block of loopback addresses until the returned value is dropped.
     pub fn reserve() -> Self {
         for _ in 0..10_000 {
             // 127.16.0.0 to 127.215.255.0 avoids the commonly used 127.0.0.x and the source addresses of `load`.
@@ -34,7 +34,7 @@ impl AddressBlock {
         panic!("no block of loopback addresses is free");
     }
 
-    /// Returns the address at `index`, which must be below 250.
+    /// Returns the loopback address at `index` in the reserved block. `index` must be below 250.
     pub fn address(&self, index: usize) -> Ipv4Addr {
         assert!(index < 250, "a block has 250 addresses");
         Ipv4Addr::new(127, self.second, self.third, u8::try_from(index + 1).expect("below 251"))

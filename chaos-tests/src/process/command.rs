@@ -51,12 +51,13 @@ impl fmt::Display for Output {
 pub struct Cli {
     pub(super) program: PathBuf,
     pub(super) directory: PathBuf,
-    /// The value of `FLOTILLA_ADDR`.
+    /// The node addresses that the CLI connects to, passed as `FLOTILLA_ADDR`.
     pub(super) addresses: String,
 }
 
 impl Cli {
-    /// `directory` is both the working directory and `HOME`. `addresses` is the value of `FLOTILLA_ADDR`.
+    /// Creates a runner for CLI commands. `directory` is both the working directory and `HOME`. `addresses` is the
+    /// value of `FLOTILLA_ADDR`.
     pub fn new(program: impl Into<PathBuf>, directory: impl Into<PathBuf>, addresses: &str) -> Self {
         Self { program: program.into(), directory: directory.into(), addresses: addresses.to_owned() }
     }

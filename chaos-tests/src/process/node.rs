@@ -25,27 +25,30 @@ const LOG_LINES: usize = 80;
 pub struct NodeSettings {
     pub region: String,
     pub zone: String,
-    /// `[join] addresses` in the node file.
+    /// The addresses through which the node joins a cluster: `[join] addresses` in its config file.
     pub join: Vec<SocketAddr>,
-    /// `[join] token_file` in the node file.
+    /// The path of the join token: `[join] token_file` in the node's config file.
     pub token_file: Option<PathBuf>,
-    /// `[traffic] address` in the node file; `None` = the address of the node.
+    /// The address on which the node serves app traffic: `[traffic] address` in its config file; `None` = the address
+    /// of the node.
     pub traffic: Option<Ipv4Addr>,
     /// Network namespace that the node runs in; `None` = the test's namespace.
     pub namespace: Option<String>,
     /// Data directory; `None` = one in the node's own directory.
     pub data_dir: Option<PathBuf>,
-    /// `[traffic] drain` in the node file.
+    /// How long connections may drain: `[traffic] drain` in the node's config file.
     pub drain: String,
-    /// `[cluster] lost_after` in the node file.
+    /// How long a node may be unreachable before it is considered lost: `[cluster] lost_after` in the node's config
+    /// file.
     pub lost_after: String,
-    /// `[raft] heartbeat` in the node file, in milliseconds. The minimum election timeout is three heartbeats.
+    /// The Raft heartbeat interval in milliseconds: `[raft] heartbeat` in the node's config file. The minimum election
+    /// timeout is three heartbeats.
     pub heartbeat_ms: u32,
     /// Wall clock of the node; `None` = the system clock.
     pub clock: Option<SkewedClock>,
-    /// Extra sections for the node file.
+    /// Extra sections for the node's config file.
     pub extra_config: String,
-    /// Extra lines for the `[admin]` section.
+    /// Extra lines for the `[admin]` section of the node's config file.
     pub extra_admin_config: String,
     pub log_level: String,
     /// Environment variables of the node's process.

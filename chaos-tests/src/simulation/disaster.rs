@@ -24,12 +24,13 @@ const DETECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the cluster may take to converge once all machines are running and connected.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The state of a machine other than its current store.
+/// The state of a simulated machine apart from its current Raft store: its disk snapshot, archived stores and pending
+/// rejoin.
 #[derive(Default)]
 struct MachineRecords {
     /// An older state of the disk, with the ids that the node had then.
     snapshot: Option<(DurableState, ClusterId, NodeId)>,
-    /// Stores that the node has archived; the first is `lost-1`.
+    /// Raft stores that the node has archived before rejoining the cluster; the first is named `lost-1`.
     archived: Vec<DurableState>,
     /// The cluster that the node waits to be admitted to.
     rejoining: Option<(ClusterId, Rejoining)>,
@@ -39,12 +40,14 @@ struct Disaster {
     env: Environment,
     machines: Vec<Machine>,
     records: Vec<MachineRecords>,
-    /// Apps created by acknowledged writes. At the end, each must be in the fleet or be reported by an alarm.
+    /// Apps created by acknowledged writes. At the end of the simulation, each must be in the fleet state or be
+    /// reported by a consistency alarm.
     acknowledged: BTreeSet<AppName>,
-    /// The acknowledged apps that must be in the fleet; for these an alarm is not enough.
+    /// Apps from acknowledged writes that must survive in the fleet state; reporting their loss with a consistency
+    /// alarm is not enough.
     protected: BTreeSet<AppName>,
     is_partitioned: bool,
-    /// The time since which two replicas have diverged without an alarm.
+    /// The time since which two Raft replicas have diverged without raising a consistency alarm.
     undetected_since: Option<Instant>,
     sequence: u64,
 }
@@ -189,7 +192,8 @@ impl Disaster {
         assert_eq!((alarmed_nodes, &*fleet.cluster.name), (vec![&self.machines[corrupt].name], "sim"));
     }
 
-    /// Starts and reconnects all machines. If the cluster does not converge, recovers it as the alarm instructs.
+    /// Starts and reconnects all simulated machines. If the cluster does not converge, runs the recovery that its
+    /// consistency alarm recommends.
     async fn heal(&mut self) {
         self.partition(BTreeSet::new());
         for index in 0..self.machines.len() {
@@ -225,7 +229,8 @@ impl Disaster {
         false
     }
 
-    /// Checks that every acknowledged write is in the fleet, or in a store that an alarm names, where `node diff` finds it.
+    /// Checks that every acknowledged write is in the fleet state, or in a Raft store named by a consistency alarm,
+    /// where `node diff` finds it.
     fn check_writes(&self) {
         let fleet = self.members()[0].fleet();
         let lost_in = |node: &str, store: &str| {
@@ -361,7 +366,7 @@ impl Disaster {
         }
     }
 
-    /// Waits for `future` while the members keep reporting.
+    /// Waits for `future` while the simulated cluster members keep sending status reports to the leader.
     async fn step_until<T>(&mut self, future: impl Future<Output = T>) -> T {
         let mut future = pin!(future);
         loop {

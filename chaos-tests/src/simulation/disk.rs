@@ -59,7 +59,7 @@ pub struct DurableState {
     purged: Option<LogId>,
     committed: Option<LogId>,
     snapshot: Option<(SnapshotMeta, Vec<u8>)>,
-    /// The high-water marks that the node has recorded for the other members.
+    /// The high-water marks (the highest known Raft log positions) that the node has recorded for the other members.
     pub progress: Vec<Reached>,
 }
 

@@ -8,10 +8,10 @@ use std::{
 use flotilla_raft_store::{Fleet, NodeId, types::LogId};
 use tokio::time::Instant;
 
-/// Statistics of a successful run.
+/// Statistics of a successful simulation run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RunSummary {
-    /// Number of steps. The invariants were checked after each.
+    /// Number of simulation steps. The invariants were checked after each step.
     pub steps: u64,
     /// Number of acknowledged writes.
     pub writes: u64,
@@ -19,7 +19,7 @@ pub struct RunSummary {
     pub trace: u32,
 }
 
-/// The history of a run. Clones share their state.
+/// The record of events in a simulation run, used to check invariants. Clones share their state.
 #[derive(Clone, Debug)]
 pub struct History(Arc<Mutex<HistoryState>>);
 
@@ -45,7 +45,8 @@ struct HistoryState {
 }
 
 impl History {
-    /// With `verbose`, events are printed to stderr as they happen.
+    /// Creates an empty event history for a simulation run. With `verbose`, events are printed to stderr as they
+    /// happen.
     pub fn new(verbose: bool) -> Self {
         Self(Arc::new(Mutex::new(HistoryState {
             started_at: Instant::now(),
@@ -62,7 +63,8 @@ impl History {
         })))
     }
 
-    /// Creates the history of a run in which the log may fork. It checks only the invariants of each single fleet state.
+    /// Creates the event history of a simulation run in which the Raft log may diverge between nodes. It checks only
+    /// the invariants of each single fleet state.
     pub fn forking(verbose: bool) -> Self {
         let history = Self::new(verbose);
         history.lock().may_fork = true;

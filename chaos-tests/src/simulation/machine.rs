@@ -54,7 +54,7 @@ pub(super) struct Machine {
 /// Whether a starting node first compares its store with those of its peers, as a real node does.
 pub(super) enum StartMode {
     Unchecked,
-    /// The node runs the check, and also polls these seed addresses.
+    /// The starting node compares its Raft store with those of its peers, and also polls these seed addresses.
     Checked(Vec<String>),
 }
 
@@ -69,7 +69,8 @@ impl Environment {
         Timestamp(EPOCH_MS + u64::try_from(self.started_at.elapsed().as_millis()).unwrap())
     }
 
-    /// Lets every member act, report to the leader it knows, and persist the high-water marks of its peers.
+    /// Runs one step of every simulated member, which sends its status report to the leader it knows and persists the
+    /// Raft log high-water marks of its peers.
     pub(super) fn exchange_reports(&self, machines: &[Machine]) {
         let Self { random, network, .. } = self;
         for machine in machines {
@@ -115,7 +116,8 @@ impl Machine {
         }
     }
 
-    /// Starts the node. Returns the verdict if the startup check prevented the start.
+    /// Starts the simulated node. If the startup consistency check prevents the start, returns the result of that
+    /// check.
     pub(super) async fn start(&mut self, env: &Environment, start: StartMode) -> Option<Verdict> {
         env.history.log(&format!("{} starts as node {} of {}", self.name, self.node, self.cluster));
         self.disk.update(|stored| stored.resign(self.node));

@@ -25,7 +25,7 @@ use super::{
     random::Random,
 };
 
-/// Longer than any member's own timeout for a pre-vote or a poll.
+/// Timeout for a simulated RPC; longer than any member's own timeout for a pre-vote or a high-water mark query.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A machine on the network. It stays the same when its node rejoins under a new id.
@@ -123,7 +123,7 @@ impl Transport {
         self.call(host, CALL_TIMEOUT, async |member| member.handle_pre_vote(me, last)).await.ok()
     }
 
-    /// Polls the node at `address`, regardless of its node id and cluster.
+    /// Queries the node at `address` for its Raft log high-water mark, regardless of its node id and cluster.
     pub async fn query_high_water_mark(self, address: String, request: RecallRequest) -> Option<RecallReply> {
         let host = self.find(|identity| address.strip_suffix(":7400") == Some(&identity.node_name))?;
         self.call(host, CALL_TIMEOUT, async |member| member.recall(request).await).await.ok()?

@@ -23,9 +23,10 @@ const MACHINES: u64 = 5;
 const FAULT_STEPS: u32 = 60;
 /// How long users keep changing apps after the faults have been cleared.
 const FAULT_FREE_DURATION: Duration = Duration::from_secs(40);
-/// How long to wait for a node to leave. One that the cluster still needs stays longer, until the others are back.
+/// How long to wait for a node to leave the cluster. A node that the cluster still needs stays longer, until the other
+/// nodes are running again.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Several times the sum of all of an app's deadlines.
+/// How long the simulated fleet may take to converge: several times the sum of all of an app's deadlines.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(900);
 /// Time after the last fault by which all nodes have found the leader and unhealthy replicas have been replaced.
 const RECOVERY_TIME: Duration = Duration::from_secs(30);
@@ -38,7 +39,7 @@ struct Simulation {
     machines: Vec<Machine>,
     running: RunningMembers,
     last_fault: Instant,
-    /// Apps that at least one node served after the last step.
+    /// Apps that at least one node served after the last simulation step.
     served: BTreeSet<AppName>,
     /// Sequence number of the last write that the simulation made as the operator.
     sequence: u64,
@@ -225,8 +226,8 @@ impl Simulation {
         }
     }
 
-    /// Stops the machines whose nodes are stale or have left the fleet, as any member would make them do, and joins
-    /// replacements.
+    /// Stops the simulated machines whose nodes have a stale Raft store or were removed from the fleet, as the other
+    /// members would require, and joins replacement nodes.
     async fn replace_removed(&mut self) {
         let is_stale = |machine: &Machine| {
             matches!(machine.member().and_then(|member| member.verdict()), Some(Verdict::Rejoin { .. }))
@@ -259,7 +260,8 @@ impl Simulation {
         *self.running.lock().unwrap_or_else(PoisonError::into_inner) = self.members();
     }
 
-    /// Advances time, lets every member act and report to its leader, and checks the invariants.
+    /// Runs one simulation step: advances time, lets every member reconcile and send its status report to its leader,
+    /// and checks the invariants.
     async fn step(&mut self, duration: Duration) {
         tokio::time::sleep(duration).await;
         self.env.exchange_reports(&self.machines);

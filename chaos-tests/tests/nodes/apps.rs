@@ -321,8 +321,8 @@ async fn a_host_moves_between_two_apps_in_one_apply_without_a_failed_request() {
     assert!(requests > 100, "{requests} requests");
 }
 
-/// The config of fproxy, which Flotilla replaces: three apps with four ports each, and a target that does not resolve.
-/// One port is 7400, the cluster port, so the nodes use separate traffic addresses.
+/// Tests converting a config of fproxy, the proxy that Flotilla replaces: three apps with four ports each, and a target
+/// that does not resolve. One port is 7400, the cluster port, so the nodes use separate traffic addresses.
 #[tokio::test]
 async fn a_converted_fproxy_config_forwards_traffic_to_all_its_targets() {
     let mut fleet = TestFleet::empty(PROGRAM);

@@ -56,7 +56,7 @@ impl DevProcess {
         read("stdout") + &read("stderr")
     }
 
-    /// Waits for the last line of the banner, and returns all output so far.
+    /// Waits for the last line of the startup banner of `flotilla dev`, and returns all output so far.
     async fn banner(&mut self) -> String {
         eventually("the banner is printed", START_TIMEOUT, async || {
             let output = self.output();
@@ -127,7 +127,7 @@ fn is_alive(pid: i32) -> bool {
     stat.is_ok_and(|stat| !stat.rsplit(") ").next().unwrap().starts_with('Z'))
 }
 
-/// Extracts the commands in the `try` section of the banner, without their comments.
+/// Extracts the commands in the `try` section of the `flotilla dev` startup banner, without their comments.
 fn commands(banner: &str) -> Vec<String> {
     let lines = banner
         .lines()

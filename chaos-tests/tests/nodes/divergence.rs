@@ -78,7 +78,7 @@ fn member<'a>(status: &'a Value, name: &str) -> &'a Value {
     nodes.into_iter().find(|node| node["name"] == name).unwrap_or(&Value::Null)
 }
 
-/// Waits until all three voters are live and there are `count` alarms, each with an id.
+/// Waits until all three voters are live and the cluster reports `count` consistency alarms, each with an id.
 async fn wait_for_alarms(fleet: &TestFleet, count: usize) -> Vec<Value> {
     let has_alarms =
         |alarms: &Vec<Value>| alarms.len() == count && alarms.iter().all(|alarm| alarm["id"].is_u64());

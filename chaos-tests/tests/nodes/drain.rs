@@ -146,7 +146,8 @@ fn start_envoy(fleet: &TestFleet) -> Option<Balancer> {
 }
 
 /// Applies an app, sends load through the balancer, and meanwhile drains and undrains two nodes in turn. `mark_down` is
-/// the operator's action when a node becomes a lame duck; it is called with `None` after the drain.
+/// the operator's action to take a node out of the balancer: it is called with the node's name before the drain, and
+/// with `None` after it.
 async fn drain_nodes_under_load(fleet: &TestFleet, balancer: &Balancer, mark_down: impl Fn(Option<&str>)) {
     let echo = origin::Echo::start("echo");
     fleet.apply(&spec::app("web", "8080", &[echo.address()], "")).await.assert_exit(0);

@@ -22,8 +22,9 @@ use flotilla_chaos_tests::{
 use crate::PROGRAM;
 
 const NODES: usize = 3;
-/// The number of hash buckets. It is large enough that under the test's load each bucket is sometimes idle for a second
-/// (a busy bucket is not moved), and small enough that `MIN_WEIGHT` next to `FULL_WEIGHT` gets no bucket.
+/// The number of ECMP hash buckets. It is large enough that under the test's load each bucket is sometimes idle for a
+/// second (a busy bucket is not moved), and small enough that a next hop with `MIN_WEIGHT` next to one with
+/// `FULL_WEIGHT` gets no bucket.
 const BUCKETS: u32 = 256;
 const FULL_WEIGHT: u32 = 250;
 const MIN_WEIGHT: u32 = 1;

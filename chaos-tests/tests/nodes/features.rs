@@ -46,7 +46,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use crate::PROGRAM;
 
-/// The port that both apps share. `DEDICATED_PORT` is used by `shop` alone.
+/// The port that both test apps share. `DEDICATED_PORT` is used by the app `shop` alone.
 const SHARED_PORT: u16 = 8443;
 const DEDICATED_PORT: u16 = 8080;
 const SECRET: &[u8] = b"a key that tokens are signed with";
@@ -213,7 +213,7 @@ struct H2Client {
     connection: JoinSet<Result<(), h2::Error>>,
 }
 
-/// Returns a new value for `x-client`, so that the request does not hit the rate limit.
+/// Returns a new value for the `x-client` header, so that the request does not hit the per-client rate limit.
 fn unique_client_id() -> String {
     static LAST: AtomicUsize = AtomicUsize::new(0);
     format!("nobody-{}", LAST.fetch_add(1, SeqCst))
@@ -316,7 +316,8 @@ impl OpenConnections {
         held
     }
 
-    /// Checks that the gRPC call continues, that the other connections serve another request, and that none was closed.
+    /// Checks that the long-lived client connections still work: the open gRPC call continues, the other connections
+    /// serve another request, and none was closed.
     async fn assert_usable(&mut self, fixture: &Fixture, when: &str) {
         self.call.send_data(Bytes::copy_from_slice(when.as_bytes()), false).unwrap();
         let echoed = timeout(IO_TIMEOUT, self.messages.data()).await.expect("a message in time");
@@ -364,7 +365,7 @@ struct Fixture {
     ca: TestCa,
     h1: TlsConnector,
     h2: TlsConnector,
-    /// The `Authorization` value for Basic auth. `bearer` is the one with a JWT.
+    /// The `Authorization` header value for Basic auth. The `bearer` field holds the value with a JWT.
     basic: String,
     bearer: String,
     unix_origin: UnixOrigin,

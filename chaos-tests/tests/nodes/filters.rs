@@ -189,7 +189,8 @@ async fn a_filter_failure_affects_only_its_own_request() {
     }
 }
 
-/// This is why the previous test runs only Flotilla. Envoy would also hang in the infinite loop.
+/// Shows that Envoy rejects all requests once a WebAssembly filter has failed, which is why the test of filter failure
+/// isolation runs only Flotilla. Envoy would also hang in a filter's infinite loop.
 #[tokio::test]
 async fn envoy_rejects_all_requests_once_a_filter_has_failed() {
     if flotilla_chaos_tests::peers::program("envoy").is_none() {

@@ -65,7 +65,7 @@ impl Fixture {
         fs::read_to_string(self.path(file)).unwrap()
     }
 
-    /// Runs a shell script in the directory and returns its stdout.
+    /// Runs a shell script in the test's certificate directory and returns its stdout.
     fn run(&self, script: &str) -> String {
         let command =
             Command::new("sh").args(["-c", script]).current_dir(self.fleet.directory()).output().unwrap();
@@ -139,13 +139,14 @@ impl Drop for Proxy {
 struct Secrets(HashSet<[u8; LEAK_WINDOW]>);
 
 impl Secrets {
-    /// Adds every window of `secret`, so that a partial leak is detected too.
+    /// Adds every fixed-length substring of `secret` to the set searched for in output, so that a partial leak is
+    /// detected too.
     fn add(&mut self, secret: &[u8]) {
         self.0
             .extend(secret.windows(LEAK_WINDOW).map(|window| <[u8; LEAK_WINDOW]>::try_from(window).unwrap()));
     }
 
-    /// Adds a PEM private key, both as base64 text and as DER bytes.
+    /// Adds a PEM private key to the secrets that must not appear in output, both as base64 text and as DER bytes.
     fn add_key(&mut self, pem: &str) {
         let lines = pem.lines().skip_while(|line| !line.contains("PRIVATE KEY")).skip(1);
         let text: String = lines.take_while(|line| !line.starts_with('-')).collect();

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, path::Path};
 
 use crate::architecture::{root, sources};
 
-/// Modules outside the layers: they exist for tests, benchmarks and deprecated names.
+/// Modules that are exempt from the check of dependency layers: they exist for tests, benchmarks and deprecated names.
 const UNLAYERED: &str = "bench_support compat failpoints fuzz lib simulated";
 
 #[test]
@@ -39,7 +39,8 @@ fn the_proxy_is_layered() {
     );
 }
 
-/// `layers` lists the modules of each layer, from the bottom up. The modules of one layer may import each other.
+/// Checks that no module in `directory` imports from a higher layer. `layers` lists the modules of each layer, from the
+/// bottom up. The modules of one layer may import each other.
 #[track_caller]
 fn check(directory: &str, layers: &[&str]) {
     let layer_of = |module: &str| layers.iter().position(|layer| layer.split(' ').any(|name| name == module));

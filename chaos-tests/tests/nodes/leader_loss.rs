@@ -21,7 +21,7 @@ use tokio::{
 
 use crate::PROGRAM;
 
-/// The spec's `progress_deadline`, plus two elections and a margin for a slow machine.
+/// How long a rollout may take: the spec's `progress_deadline`, plus two elections and a margin for a slow machine.
 const DEADLINE: Duration = Duration::from_secs(40);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -205,7 +205,8 @@ async fn a_rollout_ends_whatever_phase_its_leader_dies_in() {
     kill_leader_in_each_phase(1).await;
 }
 
-/// `cargo test --workspace --test nodes -- leader_loss:: --ignored --nocapture`
+/// Kills the leader ten times in each rollout phase. Run it with `cargo test --workspace --test nodes -- leader_loss::
+/// --ignored --nocapture`.
 #[tokio::test]
 #[ignore = "minutes"]
 async fn ten_leaders_lost_at_each_phase() {
@@ -260,7 +261,8 @@ async fn bake_and_drain_timers_are_unaffected_by_leader_changes_and_clock_jumps(
     }
 }
 
-/// Makes the coordinator plan again, and checks that both the bake and the drain are still in progress.
+/// Makes the rollout coordinator plan again, and checks that both the rollout's observation period (bake time) and the
+/// node drain are still in progress.
 async fn assert_still_in_progress(fleet: &TestFleet, drained: &str) {
     let origin = Echo::start("other");
     let other = spec::app("other", "9001", &[origin.address()], "");

@@ -31,7 +31,7 @@ impl Totals {
         self.failed += report.failed();
     }
 
-    /// Parses the output of the [`fmt::Display`] implementation.
+    /// Parses the totals of a long-running load test from the output of their [`fmt::Display`] implementation.
     fn parse(text: &str) -> Option<Self> {
         let mut numbers = text.split_whitespace().filter_map(|word| word.parse().ok());
         Some(Self { connections: numbers.next()?, failed: numbers.next()?, shifts: numbers.next()? })
@@ -45,8 +45,8 @@ impl fmt::Display for Totals {
     }
 }
 
-/// Opens TCP and HTTP connections in equal parts, as fast as the machine can, while each shift moves both apps to the
-/// other targets. `totals` is the starting point, and is saved to `file` after each shift.
+/// Opens TCP and HTTP connections in equal parts, as fast as the machine can, while both apps are repeatedly switched
+/// between two sets of targets. `totals` holds the counts to resume from, and is saved to `file` after each switch.
 async fn run(goal: Totals, mut totals: Totals, file: Option<PathBuf>) -> Totals {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let echoes = NAMES.map(origin::Echo::start);
@@ -113,7 +113,8 @@ async fn a_short_run_resumes_from_previous_totals_and_saves_them() {
     assert_eq!(Totals::parse(&fs::read_to_string(file).unwrap()), Some(totals));
 }
 
-/// `TOTALS=totals cargo test --release --workspace --test nodes -- long_run:: --ignored --nocapture`
+/// A soak test of ten million connections while the targets change a thousand times. Run it with `TOTALS=totals cargo
+/// test --release --workspace --test nodes -- long_run:: --ignored --nocapture`.
 #[tokio::test]
 #[ignore = "hours"]
 async fn ten_million_connections_over_a_thousand_shifts() {

@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 
 use crate::PROGRAM;
 
-/// The address of the test's own namespace.
+/// The IP address of the test's own network namespace.
 pub(crate) const TEST_HOST: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 254);
 
 /// Creates four machines on a bridge in the test's namespace, in 198.18.0.0/15, which is reserved for benchmarks (RFC
@@ -34,7 +34,8 @@ const SETUP_SCRIPT: &str = "
         ip -n m$n link set lo up
     done";
 
-/// Returns whether the test is running with these machines and should continue. See [`network::enter_namespace`].
+/// Sets up network namespaces that act as separate machines, and returns whether the test is running with them and
+/// should continue. See [`network::enter_namespace`].
 pub(crate) fn setup_machines() -> bool {
     network::enter_namespace(SETUP_SCRIPT)
 }

@@ -12,7 +12,7 @@ use flotilla_chaos_tests::{
 
 use crate::PROGRAM;
 
-/// Returns the node's series that contain `label`.
+/// Returns the node's Prometheus series that contain `label`.
 async fn series(fleet: &TestFleet, node: usize, label: &str) -> Vec<String> {
     let (_, metrics) = get(fleet.node(node).admin_address(), "/metrics").await.unwrap();
     metrics.lines().filter(|line| line.contains(label)).map(str::to_owned).collect()

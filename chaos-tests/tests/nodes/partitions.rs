@@ -31,7 +31,7 @@ const REQUESTS_MIN: u64 = 300;
 enum Fault {
     Stopped,
     Killed,
-    /// The process is paused, while its kernel still acknowledges TCP segments.
+    /// The leader's process is paused, while its kernel still acknowledges TCP segments.
     Frozen,
     /// No packet passes between the leader and the other nodes. Clients reach all of them.
     Partitioned,

@@ -19,9 +19,9 @@ use crate::PROGRAM;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Supervisor {
     Prompt,
-    /// After several times the bake duration.
+    /// The supervisor restarts the crashed node after several times the rollout's observation period (bake time).
     Slow,
-    /// Only after the rollout has been rolled back.
+    /// The supervisor restarts the crashed node only after the rollout has been rolled back.
     Absent,
 }
 

@@ -84,7 +84,8 @@ fn shuffled<T>(mut items: Vec<T>, random: &Random) -> Vec<T> {
     items
 }
 
-/// The table of steps. It is printed when it is dropped, so also after a panic.
+/// A table with the result of each step of the production test. It is printed when it is dropped, so also after a
+/// panic.
 #[derive(Default)]
 struct Report {
     rows: Vec<String>,

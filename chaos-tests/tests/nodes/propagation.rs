@@ -80,7 +80,8 @@ async fn add_idle_apps(
     }
 }
 
-/// `APPS=1,100,10000 cargo test --release --workspace --test nodes -- propagation:: --ignored --nocapture`
+/// Measures the time from committing a change to serving it on three nodes. Run it with `APPS=1,100,10000 cargo test
+/// --release --workspace --test nodes -- propagation:: --ignored --nocapture`.
 #[tokio::test]
 #[ignore = "a measurement"]
 async fn from_committed_to_serving_on_three_nodes() {
@@ -121,7 +122,8 @@ async fn from_committed_to_serving_on_three_nodes() {
     measure_file_reload("Envoy, xDS from files", envoy).await;
 }
 
-/// `APPS=1000 cargo test --release --workspace --test nodes -- many_apps --ignored --nocapture`
+/// Tests that many apps changed by one apply roll out concurrently. Run it with `APPS=1000 cargo test --release
+/// --workspace --test nodes -- many_apps --ignored --nocapture`.
 #[tokio::test]
 #[ignore = "a measurement"]
 async fn many_apps_changed_by_one_apply_roll_out_concurrently() {

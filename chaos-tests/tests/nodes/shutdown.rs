@@ -46,7 +46,8 @@ async fn sigterm_and_sigint_stop_a_node_after_in_flight_requests_finish() {
     }
 }
 
-/// The listener of an app's probes is dropped after the workers have exited.
+/// Tests that a node with health probes stops without an error, although the listener for an app's probes is dropped
+/// after the worker threads have exited.
 #[tokio::test]
 async fn a_node_with_probes_stops_without_an_error() {
     let mut fleet = TestFleet::start(PROGRAM, 1).await;

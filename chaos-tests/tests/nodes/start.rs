@@ -34,7 +34,7 @@ const DISK: &str = "/mnt/disk";
 const MOUNT: &str = "ip link set lo up; mount -t tmpfs none /mnt; mkdir /mnt/disk; mount -t tmpfs -o size=160m none /mnt/disk";
 const KEY_SET: &str = r#"{"keys":[{"kty":"oct","k":"bWFkZS11cC1mb3ItdGhpcy10ZXN0LWFsb25lLTAxMjM"}]}"#;
 
-/// A fleet with one app for each kind of state.
+/// A test fleet with one app for each kind of state that a node must restore at startup.
 struct Deployment {
     fleet: TestFleet,
     /// The CAs of all apps.
@@ -48,7 +48,8 @@ struct Deployment {
 }
 
 impl Deployment {
-    /// `others`: settings of the first two nodes.
+    /// Starts a three-node test fleet. `others` holds the settings of the first two nodes, and `node` those of the
+    /// third.
     async fn start(others: NodeSettings, node: NodeSettings) -> Self {
         let mut fleet = TestFleet::empty(PROGRAM);
         for (number, settings) in [others.clone(), others, node].into_iter().enumerate() {
@@ -441,7 +442,8 @@ async fn a_shared_port_accepts_only_when_all_of_its_apps_serve() {
     assert_eq!(first, Ok(200), "after a restart");
 }
 
-/// The node's own log goes to a full disk, and it is stopped while the previous process is still exiting.
+/// Tests that an in-place upgrade starts the binary that the symlink currently points to. The node's log goes to a full
+/// disk, and the node is stopped while its previous process is still exiting.
 #[tokio::test]
 async fn an_upgrade_starts_the_current_target_of_the_link_however_the_node_was_started() {
     let mut fleet = TestFleet::empty(PROGRAM);

@@ -41,7 +41,8 @@ async fn half_a_gibibyte_passes_through_a_node_whose_memory_stays_flat() {
     check_memory_while_streaming(512 * MIB).await;
 }
 
-/// `cargo test --workspace --test nodes -- five_gibibytes --ignored`
+/// Tests that a node's memory stays flat while 5 GiB pass through it. Run it with `cargo test --workspace --test nodes
+/// -- five_gibibytes --ignored`.
 #[tokio::test]
 #[ignore = "moves 15 GiB, which takes half a minute"]
 async fn five_gibibytes_pass_through_a_node_whose_memory_stays_flat() {
@@ -141,7 +142,7 @@ async fn receive_and_verify(stream: &mut (impl AsyncRead + Unpin), bytes: u64, n
 struct PeakMemory<'a> {
     node: &'a Node,
     peak: u64,
-    /// The stream position at which to take the next sample.
+    /// The stream position at which to take the next sample of the node's memory.
     next_sample_at: u64,
 }
 
@@ -164,7 +165,8 @@ async fn thirty_applies_lose_no_connection() {
     applies_under_load(30, 100).await;
 }
 
-/// `cargo test --workspace --test nodes -- two_hundred --ignored --nocapture`
+/// Tests that 200 applies under load lose no connection. Run it with `cargo test --workspace --test nodes --
+/// two_hundred --ignored --nocapture`.
 #[tokio::test]
 #[ignore = "takes minutes"]
 async fn two_hundred_applies_lose_no_connection() {

@@ -13,7 +13,7 @@ use flotilla_spec::{MODULE_PART_BYTES_MAX, ModuleDigest};
 
 use crate::PROGRAM;
 
-/// Returns an incompressible module that needs several upload parts.
+/// Returns an incompressible WebAssembly module that is large enough to be uploaded in several parts.
 fn large_module(seed: u32) -> Vec<u8> {
     let mut state = seed;
     let next = || {

@@ -11,11 +11,11 @@ use crate::{
     globals::GlobalArgs,
 };
 
-/// Maximum number of responses that may report no upload progress. Stalls can be harmless: another client may be
-/// uploading the same module, and a new leader may have fewer bytes than the previous one.
+/// Maximum number of responses that may report no progress during a filter module upload. Stalls can be harmless:
+/// another client may be uploading the same module, and a new leader may have fewer bytes than the previous one.
 const STALLS_MAX: usize = 16;
 
-/// Uploads the missing modules, and returns once the fleet has all of them.
+/// Uploads the WebAssembly filter modules that the fleet lacks, and returns once it has all of them.
 pub(crate) async fn upload(globals: &GlobalArgs, client: &Client, modules: &Modules) -> Result<(), Failure> {
     for (digest, code) in modules {
         upload_one(globals, client, *digest, code).await?;
@@ -23,7 +23,8 @@ pub(crate) async fn upload(globals: &GlobalArgs, client: &Client, modules: &Modu
     Ok(())
 }
 
-/// Returns the digest and size of each module, which a plan needs for modules that are not uploaded yet.
+/// Returns the digest and size of each WebAssembly filter module, which `app plan` needs for modules that are not
+/// uploaded yet.
 pub(super) fn pending(modules: &Modules) -> Vec<ModuleToCome> {
     let to_pending = |(digest, code): (&ModuleDigest, &Arc<[u8]>)| ModuleToCome {
         module: digest.to_string(),

@@ -121,7 +121,7 @@ fn render_field(change: &FieldChange, width: usize, style: Style) -> String {
     }
 }
 
-/// Renders one line per group of nodes with the same change class and the same ports.
+/// Renders one line per group of nodes on which an apply causes the same kind of change and uses the same ports.
 fn render_nodes(plan: &AppPlan) -> Vec<String> {
     let mut groups: Vec<(&str, &[u32], Vec<&str>)> = Vec::new();
     for node in &plan.nodes {
@@ -140,7 +140,7 @@ fn render_nodes(plan: &AppPlan) -> Vec<String> {
     groups.into_iter().map(line).collect()
 }
 
-/// Explains the change classes of a node, such as `C3+C4`, in words.
+/// Translates the codes for the kinds of change that an apply causes on a node, such as `C3+C4`, into words.
 fn describe_class(class: &str) -> String {
     let describe_one = |class: &str| match class {
         "C0" => "swap, nothing closes",

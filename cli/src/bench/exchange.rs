@@ -36,7 +36,8 @@ pub struct Http {
     pub path: String,
     /// Size of the body of each POST request; 0 = GET requests without one.
     pub body_bytes: u32,
-    /// Whether to send the number of the exchange in `x-token`, and to require a 2xx response that returns it.
+    /// Whether to send each request's sequence number in the `x-token` header, and to require a 2xx response that
+    /// returns it.
     pub checks_token: bool,
 }
 

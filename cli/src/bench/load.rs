@@ -41,11 +41,12 @@ pub struct Load {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// The addresses belong to one server, and the first that accepts is used. Exchanges that are in flight at the end are
-    /// dropped.
+    /// Load test mode for measurements: all addresses belong to one server, and the first that accepts the connection
+    /// is used. Requests that are in flight when the test ends are dropped.
     Measure,
-    /// The addresses are used in turn, from several source addresses if they are on loopback. Exchanges that are in flight
-    /// at the end are completed, so that each request which a server saw has a result.
+    /// Load test mode for verification: the destination addresses are used in turn, from several source addresses if
+    /// they are on loopback. Requests that are in flight when the test ends are completed, so that each request which a
+    /// server saw has a result.
     Verify,
 }
 
@@ -87,7 +88,7 @@ impl Load {
 struct Schedule<'a> {
     load: &'a Load,
     start: Instant,
-    /// The number of the next exchange.
+    /// The sequence number of the next request-response exchange in the load test.
     next: Cell<u64>,
     stop: &'a CancellationToken,
 }
@@ -122,7 +123,7 @@ impl Schedule<'_> {
     }
 }
 
-/// Runs exchanges one after the other.
+/// A load test client, which runs request-response exchanges one after the other.
 struct Client<'a> {
     load: &'a Load,
     id: u32,

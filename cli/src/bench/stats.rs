@@ -11,7 +11,7 @@ use super::{
     load::{Exchange, Load},
 };
 
-/// Statistics of all exchanges of a load.
+/// Statistics of all request-response exchanges of a load test.
 #[derive(Debug, Default)]
 pub(super) struct LoadStats {
     pub(super) elapsed: Duration,

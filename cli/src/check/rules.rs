@@ -12,9 +12,9 @@ const CLOCK_SKEW_MAX_MS: u64 = 1_000;
 /// Number of days after which a drained target causes a warning.
 const DRAINED_WARNING_DAYS: u64 = 1;
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
-/// Code of findings about closed ports, which are listed under the data plane and not under a machine.
+/// Diagnostic code for a closed app port, which `flotilla check` lists under the data plane and not under a machine.
 const PORT_CLOSED: &str = "W0711";
-/// Codes of findings about specs, ACME orders and teams, which are the same on every node.
+/// Diagnostic codes about specs, ACME orders and teams, for which every node reports the same result.
 const FLEET_WIDE: [&str; 5] = ["W0715", "W0716", "W0717", "W0740", "W0741"];
 
 pub(super) fn evaluate(snapshot: &FleetSnapshot) -> Vec<Section> {

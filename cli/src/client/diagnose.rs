@@ -9,7 +9,7 @@ use tokio::{
     time::timeout,
 };
 
-/// Timeout for connecting and reading the probe's response.
+/// Timeout for connecting and reading the response when probing which service listens at an address.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of response bytes to read; more than a node's `/livez` response.
 const RESPONSE_BYTES_MAX: u64 = 4 << 10;

@@ -11,9 +11,9 @@ use crate::{
     globals::{GlobalArgs, normalize_address},
 };
 
-/// How long the invitation for the joining node is valid.
+/// How long a node's invitation (its authorization to join an mTLS cluster) is valid.
 const INVITATION_TTL: Duration = Duration::from_secs(60);
-/// How long the invitation is retried while the cluster has no leader.
+/// How long the request that authorizes a node to join is retried while the cluster has no leader.
 const INVITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Join the node at --addr to an existing cluster

@@ -73,7 +73,8 @@ async fn create(args: &CreateArgs, globals: &GlobalArgs) -> Result<Exit, Failure
     )
 }
 
-/// Formats how long a token is valid. `reported_ms` is 0 from a version 0.2 leader, which silently caps the TTL at 30 days.
+/// Formats how long a token is valid. `reported_ms` is the TTL that the leader granted; it is 0 from a version 0.2
+/// leader, which silently caps the TTL at 30 days.
 pub(super) fn format_granted_ttl(requested: Duration, reported_ms: u64) -> String {
     const DAY: u64 = 24 * 3600;
     let ttl = match reported_ms {

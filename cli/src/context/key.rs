@@ -23,7 +23,7 @@ pub(crate) struct IssuedCredentials<'a> {
     /// The cluster's display name, used as the name of the context.
     pub(crate) name: &'a str,
     pub(crate) user: &'a str,
-    /// Whether the cluster is still insecure, because enabling mTLS has not finished.
+    /// Whether the cluster still runs without mTLS, because enabling it has not finished.
     pub(crate) is_insecure: bool,
     pub(crate) addresses: Vec<String>,
     /// The cluster's CA certificate (X.509, DER).

@@ -76,7 +76,8 @@ pub(crate) async fn run(_: Args, globals: &GlobalArgs) -> Result<Exit, Failure> 
 #[derive(Default)]
 struct DumpArchive {
     files: Vec<(String, FileContent)>,
-    /// The values that were redacted from specs. Events and logs may quote them.
+    /// The values that were redacted from app specs, kept so that they can also be removed from events and logs that
+    /// quote them.
     redacted: BTreeSet<String>,
 }
 

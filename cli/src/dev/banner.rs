@@ -20,7 +20,7 @@ use crate::{
 };
 
 const DEFAULT_ADDRESS: &str = "127.0.0.1:7400";
-/// Column where the elapsed times begin.
+/// Column of the startup banner in which the elapsed times are printed.
 const TIME_COLUMN: usize = 76;
 
 pub(super) struct Banner<'a> {

@@ -132,7 +132,8 @@ pub(crate) fn render_result(rollout: &Rollout, elapsed: Duration, style: Style) 
     lines.join("\n")
 }
 
-/// Returns one logfmt line (`key=value` pairs) for each change since `before`.
+/// Returns one logfmt line (`key=value` pairs) for each change in a rollout's progress since the earlier snapshot
+/// `before`.
 pub(crate) fn change_log_lines(before: Option<&Rollout>, current: &Rollout, time: &str) -> Vec<String> {
     let line =
         |rest: String| format!("time={time} app={} version={} {rest}", current.app, current.to_version);
@@ -200,13 +201,14 @@ fn failures_by_reason(rollout: &Rollout) -> Vec<(&str, Vec<&str>)> {
     groups
 }
 
-/// Whether the rollout has a reason that does not just repeat the reason of a failed step.
+/// Whether the reason for the rollout's state adds anything to the failure reasons already reported for its individual
+/// nodes.
 fn has_distinct_reason(rollout: &Rollout) -> bool {
     !rollout.reason.is_empty()
         && !failures_by_reason(rollout).iter().any(|(reason, _)| rollout.reason.contains(reason))
 }
 
-/// Returns the nodes that are down and have not finished their step. A rollout completes without them.
+/// Returns the nodes that are down and have not finished their part of the rollout. A rollout completes without them.
 fn down_nodes(rollout: &Rollout) -> impl Iterator<Item = &str> {
     rollout.steps.iter().filter(|step| !step.live && step.step != "done").map(|step| step.node.as_str())
 }
@@ -259,7 +261,7 @@ pub(crate) fn is_ready(rollout: &Rollout) -> bool {
     rollout.state == "progressing" && live.peek().is_some() && live.all(reached)
 }
 
-/// Lists the nodes that are not done yet, each with its status.
+/// Lists the nodes that have not finished the rollout yet, each with its status.
 pub(crate) fn pending_nodes(rollout: &Rollout) -> String {
     let pending = rollout.steps.iter().filter(|step| step.step != "done");
     let describe = |step: &RolloutStep| {

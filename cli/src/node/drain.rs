@@ -133,7 +133,7 @@ fn format_app_names(apps: &[String]) -> String {
 /// The result of following a drain.
 pub(super) enum DrainOutcome {
     Finished(Box<Node>),
-    /// The node is no longer a member of the cluster. Holds its name.
+    /// The node was removed from the cluster while its drain was being watched. Holds the node's name.
     Removed(String),
     /// The user pressed Ctrl-C; the drain continues.
     Detached,

@@ -9,7 +9,7 @@ use crate::{
     json,
 };
 
-/// Sends a change of a node's state, and returns the updated node.
+/// Sends a request to change a node's state, such as a cordon or drain, and returns the updated node.
 pub(super) async fn set(
     client: &Client,
     globals: &GlobalArgs,
@@ -21,7 +21,8 @@ pub(super) async fn set(
         .await
 }
 
-/// Runs a subcommand whose change is complete once it is committed, and prints the node's name followed by `message`.
+/// Runs a subcommand that changes a node's state and is complete once the change is committed. Prints the node's name
+/// followed by `message`.
 pub(crate) async fn run(
     globals: &GlobalArgs,
     node: String,

@@ -54,8 +54,8 @@ fn row(field: &Field<'_>, table: &Table<'_>) -> String {
     format!("| {name} | {default} | {example} | {} |\n", capitalize(&description(field)))
 }
 
-/// Returns a field's comment without the list of alternative values, which has its own column. If the comment describes
-/// the only alternative, that value is kept as a prefix.
+/// Returns a spec field's description for the reference table: its comment without the list of allowed values, which
+/// has its own column. If the comment describes the only allowed value, that value is kept as a prefix.
 fn description(field: &Field<'_>) -> String {
     let alternatives = field.alternatives();
     let Some(rest) = field.comment.strip_prefix(&format!("or {}", alternatives.join(", "))) else {

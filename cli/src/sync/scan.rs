@@ -16,7 +16,7 @@ const DEPTH_MAX: usize = 4;
 /// Maximum number of files to scan. With more files, the scan fails: it is unlikely to be a directory of specs.
 const FILES_MAX: usize = 100_000;
 
-/// The stamps of all files in a set of directories, or the error from reading them.
+/// The path, inode, length and modification time of every file in a set of directories, or the error from reading them.
 pub(super) type Snapshot = Result<Vec<FileStamp>, String>;
 
 /// A file's path with its inode, length and modification time. The metadata is `None` for a dangling symlink.
@@ -33,7 +33,7 @@ pub(super) fn take_snapshot(dirs: &[String]) -> Snapshot {
     Ok(stamps)
 }
 
-/// Waits until the directories stop changing, and returns their snapshot.
+/// Waits until the spec directories stop changing, and returns a snapshot of their files' metadata.
 pub(super) async fn wait_until_stable(dirs: &[String]) -> Snapshot {
     let mut before = take_snapshot(dirs);
     loop {

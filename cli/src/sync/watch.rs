@@ -24,7 +24,7 @@ impl<'a> DirWatcher<'a> {
         watch
     }
 
-    /// Waits until the directories differ from `snapshot`.
+    /// Waits until the files in the watched spec directories differ from those recorded in `snapshot`.
     pub(super) async fn wait_for_change(&self, snapshot: &Snapshot) {
         while scan::take_snapshot(self.dirs) == *snapshot {
             let interval =

@@ -119,7 +119,7 @@ fn target_rows(before: &Sample, now: &Sample) -> Vec<Row> {
     now.targets.iter().map(row).collect()
 }
 
-/// Returns the traffic cells of a row, from `SUCCESS` to `OUT`.
+/// Returns the traffic statistics cells of a `flotilla top` table row, from the `SUCCESS` column to the `OUT` column.
 fn traffic_cells(stats: &TrafficStats) -> [TableCell; 8] {
     let latency = |fraction| stats.quantile(fraction).map_or("-".to_owned(), format_duration);
     [

@@ -25,18 +25,20 @@ pub(crate) struct Script {
     pub(crate) list: ResponseQueue<ListAppsReply>,
     pub(crate) describe: ResponseQueue<AppDescription>,
     pub(crate) status: ResponseQueue<ClusterStatusReply>,
-    /// The messages of each rollout watch. The stream stays open after its last message.
+    /// The scripted messages that the fake node streams for each rollout watch request. The stream stays open after its
+    /// last message.
     pub(crate) watches: Mutex<VecDeque<Vec<Result<Rollout, Status>>>>,
-    /// The messages of each event watch. The stream ends after its last message.
+    /// The scripted messages that the fake node streams for each event watch request. The stream ends after its last
+    /// message.
     pub(crate) events: Mutex<VecDeque<Vec<Result<EventsReply, Status>>>>,
     /// The `WatchEvents` requests received.
     pub(crate) event_requests: Mutex<Vec<WatchEventsRequest>>,
     pub(crate) delete: ResponseQueue<AppChanged>,
-    /// The specs of each apply.
+    /// The app specs of each apply request that the fake node has received.
     pub(crate) applied: Mutex<Vec<Vec<String>>>,
     /// The messages of the events that clients have recorded with `TellEvent`.
     pub(crate) recorded_events: Mutex<Vec<String>>,
-    /// Request ids of all writes.
+    /// The request ids of all write requests that the fake node has received.
     pub(crate) writes: Mutex<Vec<RequestId>>,
 }
 
@@ -129,7 +131,7 @@ impl fleet_server::Fleet for Service {
         next_response(&self.0.apply)
     }
 
-    /// Reports every module as already stored.
+    /// Responds to every WebAssembly module upload as if the module were already stored.
     async fn put_module(&self, _: Request<PutModuleRequest>) -> Reply<PutModuleReply> {
         Ok(Response::new(PutModuleReply { stored: 0, complete: true }))
     }

@@ -34,7 +34,8 @@ pub struct Backup {
 }
 
 /// The plaintext of [`BackupHead::encrypted_key`]: the data key that decrypts the secrets in a backup, and the digest
-/// of the body. Anyone can recompute the checksum of a file, but not this, so a modified body is detected.
+/// of the backup's body. Anyone can recompute the file's checksum, but not this encrypted digest, so a modified body is
+/// detected.
 #[derive(Clone)]
 pub struct BackupKey {
     data_key: [u8; 32],
@@ -46,7 +47,8 @@ impl BackupKey {
         Self { data_key, body_digest: Sha256::digest(body).into() }
     }
 
-    /// Returns `None` unless `bytes` are a key for exactly this body.
+    /// Parses the data key and body digest of a backup. Returns `None` unless `bytes` are well-formed and the digest
+    /// matches `body`.
     pub fn from_bytes(bytes: &[u8], body: &[u8]) -> Option<Self> {
         let (data_key, body_digest) = bytes.split_first_chunk()?;
         Some(Self::new(*data_key, body)).filter(|key| key.body_digest == body_digest)
@@ -137,7 +139,8 @@ pub fn parts(file: &[u8], dry_run: bool) -> Vec<RestoreRequest> {
     parts_with_key(file, dry_run, Vec::new())
 }
 
-/// Like [`parts`], with the bytes of a [`BackupKey`] in the first message.
+/// Splits a backup file into the messages of a restore request, like [`parts`], and puts the bytes of a [`BackupKey`]
+/// in the first message.
 pub fn parts_with_key(file: &[u8], dry_run: bool, mut backup_key: Vec<u8>) -> Vec<RestoreRequest> {
     let part = |data: &[u8]| RestoreRequest {
         dry_run,

@@ -19,7 +19,8 @@ use sha2::{Digest as _, Sha256};
 const PREFIX: &str = "flotilla";
 const PART_BYTES: usize = 16;
 
-/// A CA pin and a secret, written as `flotilla-PIN-SECRET` in hexadecimal.
+/// An access token for a cluster: a hash that pins the cluster's CA certificate, and a secret. Written as
+/// `flotilla-PIN-SECRET` in hexadecimal.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token {
     /// The first 16 bytes of the SHA-256 of the CA certificate.
@@ -37,7 +38,7 @@ impl Token {
         Self { ca_pin: ca_fingerprint(ca_cert), secret }
     }
 
-    /// Returns the first eight hexadecimal digits of the pin that tokens for `ca_cert` contain.
+    /// Returns the first eight hexadecimal digits of the CA certificate hash that tokens for `ca_cert` contain.
     pub fn pin_of(ca_cert: &[u8]) -> String {
         ca_fingerprint(ca_cert)[..4].iter().map(|byte| format!("{byte:02x}")).collect()
     }
@@ -77,7 +78,7 @@ impl fmt::Display for Token {
     }
 }
 
-/// Omits the secret, because the output may be logged.
+/// Formats a token for debugging without its secret, because the output may be logged.
 impl fmt::Debug for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a token")

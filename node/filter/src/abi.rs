@@ -26,11 +26,11 @@ pub enum Direction {
     Response,
 }
 
-/// The `proxy_stream_type_t` of the ABI.
+/// The kind of stream that a host call applies to (`proxy_stream_type_t` in the Proxy-Wasm ABI).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StreamType {
     Http(Direction),
-    /// Either side of a TCP connection, which an HTTP filter does not have.
+    /// The downstream or upstream stream of a TCP connection. These stream types are not available to an HTTP filter.
     Tcp,
 }
 

@@ -17,7 +17,7 @@ use crate::{
     wasi,
 };
 
-/// Interval between epoch increments, which is the resolution of time limits.
+/// Interval between increments of Wasmtime's epoch counter, which is the resolution of filter time limits.
 pub(crate) const TICK: Duration = Duration::from_millis(5);
 /// Maximum stack space that a filter may use on a worker thread, in bytes.
 const STACK_BYTES: usize = 512 * 1024;
@@ -37,7 +37,7 @@ pub enum CompileError {
     NoFilter,
 }
 
-/// A compiled module. Clones share the code.
+/// A compiled WebAssembly filter module. Clones share the compiled code.
 pub struct Program<S: HttpContext> {
     pub(crate) instance_pre: InstancePre<HostState<S>>,
     pub(crate) ticker: Arc<Ticker>,
@@ -77,7 +77,7 @@ impl<S: HttpContext> Program<S> {
         Ok(Program { instance_pre, ticker: Ticker::get(), options: Arc::default() })
     }
 
-    /// Returns the same code with other options for the instances that are started from it.
+    /// Returns this compiled module with different plugin options, which apply to the instances started from it.
     #[must_use]
     pub fn with_options(self, options: PluginOptions) -> Program<S> {
         Program { options: Arc::new(options), ..self }
@@ -109,8 +109,8 @@ fn engine() -> &'static Engine {
     })
 }
 
-/// Handle to the thread that increments the engine's epoch, which enforces time limits. The thread runs as long as any
-/// program or instance exists.
+/// Handle to the thread that increments the Wasmtime engine's epoch, which enforces filter time limits. The thread runs
+/// as long as any compiled module or instance exists.
 pub(crate) struct Ticker {
     is_stopped: Arc<AtomicBool>,
 }

@@ -105,7 +105,7 @@ pub(crate) fn parse_response(response: &CallResponse) -> Result<&[u8], GrpcError
     }
 }
 
-/// gRPC's "HTTP to gRPC Status Code Mapping".
+/// Maps an HTTP status to a gRPC status code, as specified in gRPC's "HTTP to gRPC Status Code Mapping".
 fn status_from_http(status: u16) -> u32 {
     match status {
         400 => INTERNAL,

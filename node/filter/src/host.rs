@@ -124,7 +124,8 @@ fn set_tick_period<S: HttpContext>(mut caller: Host<'_, S>, milliseconds: i32) -
     crate::abi::OK
 }
 
-/// Returns a buffer. `None`: it is not available in this context.
+/// Returns the content of the buffer that a filter selects, such as a body, or `None` if it is not available in the
+/// current context.
 fn buffer_bytes<S: HttpContext>(state: &mut HostState<S>, buffer: BufferType) -> Option<&[u8]> {
     match buffer {
         BufferType::Body(direction) => state.context().map(|context| context.body(direction).as_slice()),

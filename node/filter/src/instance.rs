@@ -30,7 +30,7 @@ const DISCARD: i32 = 3;
 #[error("{0}")]
 pub struct Crash(pub String);
 
-/// A running module.
+/// A running instance of a WebAssembly filter module.
 pub struct Instance<S: HttpContext> {
     store: Store<HostState<S>>,
     exports: Exports,
@@ -40,7 +40,7 @@ pub struct Instance<S: HttpContext> {
     _ticker: Arc<Ticker>,
 }
 
-/// An optional exported function.
+/// A function that a WebAssembly filter module may export; `None` if it does not.
 type Export<P, R> = Option<TypedFunc<P, R>>;
 
 /// The event callbacks that a module exports. Most modules export only a few of them.
@@ -54,7 +54,7 @@ struct Exports {
     http_call_response: Export<(i32, i32, i32, i32, i32), ()>,
     grpc_receive: Export<(i32, i32, i32), ()>,
     grpc_close: Export<(i32, i32, i32), ()>,
-    /// The callbacks for headers, indexed by [`Direction`] like `body` and `trailers`.
+    /// The filter's callbacks for request and response headers, indexed by [`Direction`].
     headers: [Export<(i32, i32, i32), i32>; 2],
     body: [Export<(i32, i32, i32), i32>; 2],
     trailers: [Export<(i32, i32), i32>; 2],
@@ -250,7 +250,8 @@ impl<S: HttpContext> Instance<S> {
         Ok(self.verdict(id, direction, action))
     }
 
-    /// Drops a `proxy_continue_stream` that came while nothing was paused, so that it does not undo a later pause.
+    /// Discards a `proxy_continue_stream` call that the filter made while the stream was not paused, so that it does
+    /// not undo a later pause.
     fn clear_continue(&mut self, id: i32, direction: Direction) {
         if let Some(context) = self.store.data_mut().contexts.get_mut(&id) {
             context.is_resumed[direction as usize] = false;
@@ -283,7 +284,8 @@ impl<S: HttpContext> Instance<S> {
         Ok(self.verdict(id, direction, action))
     }
 
-    /// Polls for the next verdict after the filter has paused the stream with [`Verdict::Wait`].
+    /// Polls for the filter's next decision, such as to continue or to send a local response, after it has paused the
+    /// stream with [`Verdict::Wait`].
     pub fn poll(&mut self, id: i32, direction: Direction, cx: &Context<'_>) -> Poll<Result<Verdict, Crash>> {
         if let Some(crash) = &self.crash {
             return Poll::Ready(Err(crash.clone()));
@@ -330,7 +332,8 @@ impl<S: HttpContext> Instance<S> {
         self.delete_done_contexts()
     }
 
-    /// Ends the plugin context, so that the filter can log or store what it has collected. Its calls are not sent any more.
+    /// Shuts down the filter's plugin (root) context, so that the filter can log or store what it has collected. Its
+    /// outbound HTTP and gRPC calls are no longer sent.
     pub fn shut_down(&mut self) -> Result<(), Crash> {
         let (done, delete) = (self.exports.done.clone(), self.exports.delete.clone());
         self.store.data_mut().awaiting_done.push_back(ROOT);
@@ -429,7 +432,8 @@ impl<S: HttpContext> Instance<S> {
         done.into_iter().try_for_each(|id| self.delete_context(id))
     }
 
-    /// Determines the verdict after a callback. `action` is its return value, or `None` if the module does not export it.
+    /// Determines whether to continue, pause, respond locally or abort the request after a filter callback. `action` is
+    /// the callback's return value, or `None` if the module does not export the callback.
     fn verdict(&mut self, id: i32, direction: Direction, action: Option<i32>) -> Verdict {
         let Some(context) = self.store.data_mut().contexts.get_mut(&id) else { return Verdict::Go };
         let is_resumed = std::mem::take(&mut context.is_resumed[direction as usize]);
@@ -444,14 +448,14 @@ impl<S: HttpContext> Instance<S> {
     }
 }
 
-/// Finds exported functions.
+/// Looks up the functions that a WebAssembly module exports.
 struct ExportFinder<'a, S: HttpContext> {
     module: wasmtime::Instance,
     store: &'a mut Store<HostState<S>>,
 }
 
 impl<S: HttpContext> ExportFinder<'_, S> {
-    /// Returns a function, if there is one of this name and type.
+    /// Returns the module's exported function with this name and signature, if there is one.
     fn find<P: WasmParams, R: WasmResults>(&mut self, name: &str) -> Option<TypedFunc<P, R>> {
         let function = self.module.get_func(&mut *self.store, name)?.typed(&*self.store);
         if let Err(error) = &function {

@@ -2,12 +2,13 @@
 
 use wasmtime::ResourceLimiter;
 
-/// Maximum number of entries in a table. The function table of a large module has tens of thousands.
+/// Maximum number of entries in a WebAssembly table. The function table of a large module has tens of thousands.
 const TABLE_ENTRIES_MAX: usize = 1 << 22;
 
 pub(crate) struct Limiter {
     memory_bytes_max: usize,
-    /// Whether the last attempt to grow the memory was denied. A module then traps without naming the cause.
+    /// Whether the last attempt to grow a filter's WebAssembly memory was denied. The module then traps without
+    /// reporting the cause.
     pub(crate) is_exhausted: bool,
 }
 

@@ -16,7 +16,8 @@ const BYTES_MAX: usize = 64 << 20;
 /// `NAME_BYTES_MAX`, get the id [`DISCARDED_METRIC`].
 const METRICS_MAX: usize = 1000;
 const NAME_BYTES_MAX: usize = 1024;
-/// The id of a metric that is not recorded. SDKs abort if a definition fails, and names may depend on requests.
+/// The placeholder id given to a filter metric that exceeds the limits and is not recorded. Returning an error is not
+/// an option: SDKs abort if defining a metric fails, and metric names may depend on requests.
 const DISCARDED_METRIC: u32 = u32::MAX;
 /// Maximum number of queues that an app's filters may register.
 const QUEUES_MAX: usize = 1000;
@@ -32,7 +33,7 @@ struct Inner {
     data: HashMap<Vec<u8>, VersionedValue>,
     queues: Vec<Queue>,
     metrics: Vec<Metric>,
-    /// Bytes in `data` and `queues`.
+    /// Total size of the filters' shared key-value data and queues, in bytes.
     bytes: usize,
     /// The tasks that wait for a queue item.
     wakers: Vec<Waker>,
@@ -48,7 +49,7 @@ struct VersionedValue {
 struct Queue {
     name: Vec<u8>,
     items: VecDeque<Vec<u8>>,
-    /// Number of items for which no instance has been notified yet.
+    /// Number of items in the shared queue for which no filter instance has been notified yet.
     pending_notifications: usize,
 }
 
@@ -66,7 +67,7 @@ enum MetricKind {
 }
 
 impl MetricKind {
-    /// The `proxy_metric_type_t` of the ABI.
+    /// Returns the metric's kind as a `proxy_metric_type_t` value of the Proxy-Wasm ABI.
     fn code(&self) -> i32 {
         match self {
             MetricKind::Counter(_) => 0,
@@ -85,12 +86,13 @@ impl Shared {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns a value with its version.
+    /// Returns the value of a key in the filters' shared data, with its version for compare-and-swap.
     pub(crate) fn get(&self, key: &[u8]) -> Option<(Vec<u8>, u32)> {
         self.inner().data.get(key).map(|entry| (entry.value.clone(), entry.version))
     }
 
-    /// Sets a value. If the key exists, `version` must match its current version (compare-and-swap); 0 matches any.
+    /// Sets a key in the filters' shared data. If the key exists, `version` must match its current version
+    /// (compare-and-swap); 0 matches any.
     pub(crate) fn set(&self, key: &[u8], value: &[u8], version: u32) -> Result<(), Status> {
         let mut inner = self.inner();
         let existing = inner.data.get(key);
@@ -261,7 +263,8 @@ impl Inner {
         self.queues.get_mut(at as usize).ok_or(Status::NotFound)
     }
 
-    /// Returns a metric; `None` for [`DISCARDED_METRIC`].
+    /// Looks up a filter-defined metric by id. Returns `None` for [`DISCARDED_METRIC`], the id of metrics that are not
+    /// recorded.
     fn metric(&mut self, id: u32) -> Result<Option<&mut Metric>, Status> {
         if id == DISCARDED_METRIC {
             return Ok(None);

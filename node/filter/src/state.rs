@@ -28,7 +28,8 @@ pub trait HttpContext: Send + Sync + 'static {
     fn fields(&self, map: Map) -> Option<Pairs>;
     /// Returns the first value of a header.
     fn field(&self, map: Map, name: &[u8]) -> Option<Vec<u8>>;
-    /// Changes headers. Returns false only if the map does not exist or can no longer be changed: SDKs treat that as fatal.
+    /// Applies a filter's change to a header map. Returns false only if the map does not exist or can no longer be
+    /// changed: Proxy-Wasm SDKs treat that as fatal.
     fn change(&self, map: Map, change: Change<'_>) -> bool;
     /// Returns a property by its path segments, such as `source`, `address`.
     fn property(&self, path: &[&[u8]]) -> Option<Vec<u8>>;
@@ -46,7 +47,7 @@ pub enum Change<'a> {
     Remove(&'a [u8]),
 }
 
-/// The configuration that an instance is started with.
+/// The configuration that an instance of a WebAssembly filter is started with.
 pub struct Setup {
     pub filter: Arc<str>,
     pub app: Arc<str>,
@@ -117,7 +118,8 @@ pub struct CallResponse {
 /// A call whose response the filter has not received yet.
 #[derive(Clone, Copy)]
 pub(crate) struct PendingCall {
-    /// The context that has made the call. It may be deleted before the response arrives.
+    /// The id of the filter context that made the outbound call. The context may be deleted before the response
+    /// arrives.
     pub(crate) context: i32,
     pub(crate) protocol: CallProtocol,
 }
@@ -138,13 +140,14 @@ pub(crate) struct HostState<S> {
     pub(crate) limiter: Limiter,
     /// The requests in flight, by context id.
     pub(crate) contexts: HashMap<i32, StreamState<S>>,
-    /// The id of the effective context, which host functions apply to.
+    /// The id of the filter's effective Proxy-Wasm context (the plugin context or a request's context), which host
+    /// functions apply to.
     pub(crate) current: i32,
     /// The interval at which `proxy_on_tick` must be called, if the filter has set one.
     pub(crate) tick_period: Option<Duration>,
-    /// Calls that the proxy has not yet taken for sending.
+    /// The filter's outbound HTTP and gRPC calls that the proxy has not yet taken for sending.
     pub(crate) queued_calls: Vec<Call>,
-    /// The calls in progress, by id.
+    /// The filter's outbound HTTP and gRPC calls that are waiting for a response, by call id.
     pub(crate) pending_calls: HashMap<u32, PendingCall>,
     pub(crate) last_call: u32,
     /// The call response that is being delivered to the filter.
@@ -162,7 +165,7 @@ pub(crate) struct HostState<S> {
     pub(crate) awaiting_done: VecDeque<i32>,
 }
 
-/// The state that an instance keeps for one HTTP request and its response.
+/// The state that a filter instance keeps for one HTTP request and its response.
 pub(crate) struct StreamState<S> {
     pub(crate) http_context: Arc<S>,
     /// The buffered body data, indexed by [`Direction`].
@@ -171,7 +174,7 @@ pub(crate) struct StreamState<S> {
     pub(crate) is_resumed: [bool; 2],
     pub(crate) reply: Option<LocalReply>,
     pub(crate) is_closed: bool,
-    /// The task that is waiting for the filter's verdict.
+    /// Wakes the task that is waiting for the filter to resume or end the paused stream.
     pub(crate) waker: Option<Waker>,
 }
 

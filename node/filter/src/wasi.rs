@@ -29,7 +29,7 @@ const SUBSCRIPTION_BYTES: usize = 48;
 const EVENT_BYTES: usize = 32;
 const EVENT_CLOCK: u8 = 0;
 
-/// The right to call `fd_write`.
+/// The bit in WASI's file descriptor rights that permits `fd_write`.
 const RIGHTS_FD_WRITE: u8 = 1 << 6;
 
 /// The two import module names that compilers use for WASI.
@@ -87,7 +87,7 @@ fn link_failing<S: HttpContext>(linker: &mut Linker<HostState<S>>, module: &Modu
     Ok(())
 }
 
-/// Describes stdout and stderr: of unknown type, and writable.
+/// Implements WASI's `fd_fdstat_get`: reports stdout and stderr as writable files of unknown type.
 fn fd_fdstat_get<S: HttpContext>(mut caller: Caller<'_, HostState<S>>, descriptor: i32, result: i32) -> i32 {
     if !matches!(descriptor, STDOUT | STDERR) {
         return BAD_DESCRIPTOR;
@@ -97,7 +97,8 @@ fn fd_fdstat_get<S: HttpContext>(mut caller: Caller<'_, HostState<S>>, descripto
     to_errno(write(&mut caller, result, &fdstat))
 }
 
-/// Reports every subscription at once, because a worker must not sleep: a clock has expired, a descriptor is bad.
+/// Implements WASI's `poll_oneoff` without blocking, because a worker thread must not sleep. Clock subscriptions are
+/// reported as expired, and file descriptor subscriptions fail with a bad descriptor error.
 fn poll_oneoff<S: HttpContext>(
     mut caller: Caller<'_, HostState<S>>,
     subscriptions: i32,
@@ -135,7 +136,7 @@ fn empty_sizes_get<S: HttpContext>(mut caller: Caller<'_, HostState<S>>, element
     to_errno(write_size(&mut caller, elements, 0).and_then(|()| write_size(&mut caller, bytes, 0)))
 }
 
-/// Logs what the module prints.
+/// Implements WASI's `fd_write` by logging what the filter module writes to stdout or stderr.
 fn fd_write<S: HttpContext>(
     mut caller: Caller<'_, HostState<S>>,
     descriptor: i32,

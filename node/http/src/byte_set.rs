@@ -43,7 +43,8 @@ impl ByteSet {
         self.0[usize::from(byte)]
     }
 
-    /// Whether all of `text` is in the set. Nearly all text is, so the loop has no early exit and can be unrolled.
+    /// Whether every byte of `text` is in this byte set. Nearly all inputs pass, so the loop has no early exit and can
+    /// be unrolled.
     #[inline]
     pub fn contains_all(&self, text: &[u8]) -> bool {
         text.iter().fold(true, |all, byte| all & self.contains(*byte))

@@ -23,7 +23,7 @@ const TRAILERS_MAX: usize = 100;
 pub enum Framing {
     Length(u64),
     Chunked,
-    /// The body ends with the connection, or with the last of its frames.
+    /// The body ends when the connection closes (HTTP/1) or with the last frame of its stream (HTTP/2 and HTTP/3).
     UntilClose,
 }
 
@@ -48,11 +48,11 @@ pub struct Decoder {
     /// The range of decoded bytes in the read buffer. Bytes that are not yet decoded follow it.
     decoded: Range<usize>,
     trailers: Vec<u8>,
-    /// Names that are removed from the trailers; `None` for a response.
+    /// Header names that are stripped from a request's trailers; `None` when decoding a response.
     protected: Option<ProtectedNames>,
     /// Bytes of the body read so far.
     bytes: u64,
-    /// Largest body, in bytes.
+    /// Maximum allowed size of the body, in bytes.
     bytes_max: u64,
 }
 
@@ -61,7 +61,8 @@ pub struct Decoder {
 enum LineEnds {
     #[default]
     Crlf,
-    /// Also accepts a bare LF. nginx and HAProxy accept that from upstreams, so some upstreams send it.
+    /// Accepts CRLF or a bare LF as the line ending in chunked encoding. nginx and HAProxy accept a bare LF from
+    /// upstreams, so some upstreams send it.
     CrlfOrLf,
 }
 
@@ -101,14 +102,14 @@ impl Decoder {
             Decoder { state, bytes_max, trailers: take_cleared(&mut self.trailers), ..Decoder::default() };
     }
 
-    /// Like [`Decoder::begin`], but for a response body, whose chunk lines may end with a bare LF.
+    /// Starts decoding a response body. Unlike with [`Decoder::begin`], its chunk lines may end with a bare LF.
     #[inline]
     pub fn begin_response(&mut self, framing: Framing, bytes_max: u64) {
         self.begin(framing, bytes_max);
         self.line_ends = LineEnds::CrlfOrLf;
     }
 
-    /// Removes these names from the trailers of a request, whether those have arrived yet or not.
+    /// Removes the given header names from the trailers of a request, whether or not the trailers have arrived yet.
     #[inline]
     pub fn protect_trailers(&mut self, names: ProtectedNames) {
         self.protected = Some(names);

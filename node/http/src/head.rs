@@ -209,7 +209,8 @@ pub struct Head {
     reason: Span,
     is_http10: bool,
     framing: FramingInfo,
-    /// The names of the request headers that the proxy has set or removed, see [`protected`].
+    /// The names of the request headers that the proxy has set or removed, which a client must not reintroduce through
+    /// alternative spellings or trailers; see [`protected`].
     protected: Vec<Span>,
 }
 
@@ -283,13 +284,14 @@ impl Head {
         std::str::from_utf8(self.path_bytes()).expect("the path was validated as UTF-8")
     }
 
-    /// Like [`Head::path_and_query`], without the cost of validating UTF-8 again.
+    /// Returns the path and query of a request as bytes. Unlike [`Head::path_and_query`], it does not validate UTF-8
+    /// again.
     #[inline]
     pub fn path_and_query_bytes(&self) -> &[u8] {
         self.slice(self.path)
     }
 
-    /// Like [`Head::path`], without the cost of validating UTF-8 again.
+    /// Returns the path of a request as bytes. Unlike [`Head::path`], it does not validate UTF-8 again.
     #[inline]
     pub fn path_bytes(&self) -> &[u8] {
         let path = self.slice(self.path);
@@ -427,8 +429,8 @@ impl Head {
         });
     }
 
-    /// Removes all headers with this name, compared case-insensitively. Unlike [`Head::remove`], this does not protect
-    /// the name.
+    /// Removes all headers with this name, compared case-insensitively. Unlike [`Head::remove`], this does not also
+    /// block the name in alternative spellings and in trailers.
     #[inline]
     pub fn remove_named(&mut self, name: &[u8]) {
         let Head { bytes, slots, .. } = self;
@@ -727,7 +729,8 @@ fn has_prefix(name: &[u8], prefix: &[u8]) -> bool {
     })
 }
 
-/// Like [`Vec::retain`], which costs a call for each element because its predicate is not inlined.
+/// Removes the header entries for which `keep` returns false. Used instead of [`Vec::retain`], which costs a call for
+/// each element because its predicate is not inlined.
 #[inline]
 fn retain_slots(slots: &mut Vec<HeaderSlot>, keep: impl Fn(&HeaderSlot) -> bool) {
     let mut kept = 0;

@@ -1,6 +1,6 @@
 //! Decodes the Huffman code of HPACK and QPACK (RFC 7541 §5.2 and appendix B). Pure.
 
-/// The length of each octet's code, in bits. The code is canonical, so the lengths define it.
+/// The length of each octet's Huffman code, in bits. The code is canonical, so the lengths define it.
 #[rustfmt::skip]
 pub(crate) const LENGTHS: [u8; 256] = [
     13, 23, 28, 28, 28, 28, 28, 28, 28, 24, 30, 28, 28, 30, 28, 28, 28, 28, 28, 28, 28, 28, 30, 28, 28, 28, 28, 28, 28, 28, 28, 28,
@@ -13,16 +13,16 @@ pub(crate) const LENGTHS: [u8; 256] = [
     20, 24, 20, 21, 22, 21, 21, 23, 22, 22, 25, 25, 24, 24, 26, 23, 26, 27, 26, 26, 27, 27, 27, 27, 27, 28, 27, 27, 27, 27, 27, 26,
 ];
 
-/// Length of the longest code, in bits.
+/// Length of the longest Huffman code, in bits.
 const CODE_BITS_MAX: usize = 30;
 
 /// Lookup tables for decoding the Huffman code.
 struct DecodeTable {
-    /// All octets in the order of their codes.
+    /// All octets, sorted by their Huffman codes.
     octets: [u8; 256],
-    /// The first code of each length.
+    /// The first Huffman code of each code length.
     first: [u32; CODE_BITS_MAX + 2],
-    /// Where the octets of each length begin in `octets`.
+    /// For each Huffman code length, the index in `octets` of the first octet with a code of that length.
     start: [usize; CODE_BITS_MAX + 2],
     /// Maps the next eight bits to the decoded octet and the length of its code. A length of 0 means that the code is
     /// longer than eight bits.
@@ -75,7 +75,7 @@ pub(crate) fn decode(encoded: &[u8]) -> Option<Vec<u8>> {
     Some(decoded)
 }
 
-/// Decodes a string, and appends it to `decoded`.
+/// Decodes a Huffman-encoded string, and appends it to `decoded`.
 pub(crate) fn decode_to(encoded: &[u8], decoded: &mut Vec<u8>) -> Option<()> {
     decoded.reserve(2 * encoded.len());
     let mut left = encoded.iter();
@@ -141,7 +141,7 @@ mod tests {
             .collect()
     }
 
-    /// From RFC 7541 appendix C.
+    /// Checks Huffman decoding against the examples in RFC 7541 appendix C.
     #[test]
     fn the_rfc_examples_decode_correctly() {
         for (encoded, text) in [

@@ -81,7 +81,7 @@ impl<T: Recycle> ObjectPool<T> {
     }
 }
 
-/// Free objects, of which those that stay unused are released over time.
+/// A free list of reusable objects. Objects that stay unused are released over time.
 pub struct FreeList<T> {
     free: RefCell<Vec<T>>,
     /// Number of free objects that were not needed since the last [`FreeList::shrink`].

@@ -8,12 +8,12 @@ use std::sync::{
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
-/// Windows may grow by a total of the process's memory budget divided by this number.
+/// Flow-control windows may grow by a total of the process's memory budget divided by this number.
 const MEMORY_DIVISOR: u64 = 8;
-/// The budget of a process whose memory is unlimited or unknown, in bytes.
+/// The budget for flow-control window growth if the process's memory is unlimited or unknown, in bytes.
 const DEFAULT_BYTES: u64 = 1 << 30;
 
-/// How many bytes all windows of the process may grow by.
+/// How many bytes all flow-control windows of the process may grow by in total.
 pub struct WindowBudget {
     total: u64,
     free: AtomicU64,
@@ -27,19 +27,19 @@ impl WindowBudget {
         Arc::new(WindowBudget { total, free: AtomicU64::new(total) })
     }
 
-    /// Whether more than half of the budget is free.
+    /// Whether more than half of the memory budget for flow-control windows is free.
     #[inline]
     pub fn has_headroom(&self) -> bool {
         self.free() > self.total / 2
     }
 
-    /// Returns the number of bytes that are not reserved.
+    /// Returns the number of unreserved bytes in the memory budget for flow-control windows.
     #[inline]
     pub fn free(&self) -> u64 {
         self.free.load(Relaxed)
     }
 
-    /// Returns an empty reservation that can grow to `max` bytes.
+    /// Returns an empty reservation of flow-control window memory that can grow to `max` bytes.
     #[inline]
     pub fn reservation(self: &Arc<Self>, max: u64) -> Reservation {
         Reservation { budget: Some(Arc::clone(self)), bytes: 0, max }

@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use flotilla_proxy::bench_support::{self, Step};
 
-/// As in the real program.
+/// The benchmark uses mimalloc, the same allocator as the production binary.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const ROUNDS: usize = 20;
 const ROUND: Duration = Duration::from_millis(20);
-/// Steps between two clock reads.
+/// Number of benchmark iterations between two clock reads.
 const BATCH: u32 = 1000;
 
 fn main() {
@@ -45,7 +45,7 @@ fn main() {
     }
 }
 
-/// Returns the time per step in the fastest round, because noise only ever makes a round slower.
+/// Returns the nanoseconds per iteration in the fastest benchmark round, because noise only ever makes a round slower.
 fn nanoseconds(step: &mut Step) -> f64 {
     let mut best = f64::INFINITY;
     for _ in 0..ROUNDS {

@@ -25,7 +25,7 @@ use tokio::time::Instant;
 const APPS: usize = 10_000;
 const ROUTES_PER_APP: usize = 10;
 const CHANGES: u32 = 100;
-/// Requests on one connection, which is limited to 10,000.
+/// Number of requests that the benchmark sends on one connection. A connection is limited to 10,000.
 const REQUESTS: u32 = 8_000;
 
 /// The allocator of the real binary, because memory per app depends on it.
@@ -49,7 +49,8 @@ const ROWS: [Row; 7] = [
     Row::OnePort(APPS),
 ];
 
-/// Runs each row in its own process. Otherwise it would reuse memory that the previous row has freed, and appear too small.
+/// Runs each benchmark case in its own process. Otherwise a case would reuse memory that the previous one has freed,
+/// and its memory use would appear too small.
 fn main() {
     if let Some(row) = env::args().skip(1).find_map(|argument| argument.parse::<usize>().ok()) {
         return run(ROWS[row]);
@@ -87,7 +88,7 @@ async fn compile_only() {
     proxy.shutdown(Duration::ZERO).await;
 }
 
-/// `what` describes the port layout that `ports` produces, for the report.
+/// Measures a proxy that serves `apps` apps. `what` describes the port layout that `ports` produces, for the report.
 async fn measure_serving(apps: usize, what: &str, ports: fn(usize) -> Vec<PortConfig>, origin: SocketAddr) {
     let proxy = start();
     let before = resident_kib();

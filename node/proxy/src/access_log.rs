@@ -34,17 +34,17 @@ pub use record::{Batch, Kind, Reason, Record};
 pub(crate) use record::{LogSource, TextField};
 pub use trace::{Attempt, SpanId, Trace, Traces};
 
-/// Capacity of the writer's queue, in batches per worker.
+/// Capacity of the access log writer's queue, in record batches per worker.
 const QUEUED_BATCHES_MAX: usize = 64;
-/// Maximum total size of the retained recent batches, in bytes: about 20,000 records.
+/// Maximum total size of the recent access log batches kept in memory, in bytes: about 20,000 records.
 const HISTORY_BYTES_MAX: usize = 8 << 20;
-/// How many batches a reader may lag behind before it loses the oldest.
+/// How many record batches an access log reader may lag behind before it loses the oldest.
 const READER_LAG_MAX: usize = 256;
 
-/// A message to the writer thread.
+/// A message to the access log writer thread.
 pub(crate) enum WriterMessage {
     Batch(Batch),
-    /// Write all earlier batches, and then acknowledge.
+    /// Asks the access log writer to write all earlier batches, and then acknowledge.
     Flush(oneshot::Sender<()>),
 }
 
@@ -53,7 +53,7 @@ pub(crate) struct AccessLog {
     writer: mpsc::Sender<WriterMessage>,
     /// Whether `watched` is non-empty, so that a request checks only one flag if there are no readers.
     is_watched: AtomicBool,
-    /// How many readers each app has. The empty name stands for all apps.
+    /// How many access log readers each app has. The empty name stands for all apps.
     watched: ArcSwap<BTreeMap<Box<str>, usize>>,
     history: Mutex<History>,
     /// Whether there is a trace consumer.
@@ -61,7 +61,7 @@ pub(crate) struct AccessLog {
     trace_sender: Mutex<Option<mpsc::Sender<Arc<Batch>>>>,
 }
 
-/// The most recent batches, and the channel that broadcasts new ones to readers.
+/// The most recent batches of access log records, and the channel that broadcasts new ones to readers.
 struct History {
     batches: VecDeque<Arc<Batch>>,
     bytes: usize,
@@ -69,7 +69,7 @@ struct History {
 }
 
 impl AccessLog {
-    /// Returns the log, and the receiving end of the writer's queue.
+    /// Creates the access log, and returns it with the receiving end of the writer thread's queue.
     pub(crate) fn new(workers: usize) -> (AccessLog, mpsc::Receiver<WriterMessage>) {
         let (writer, inbox) = mpsc::channel(workers * QUEUED_BATCHES_MAX);
         let history =
@@ -80,7 +80,7 @@ impl AccessLog {
         (AccessLog { writer, is_watched, watched, history, is_traced, trace_sender }, inbox)
     }
 
-    /// Publishes a note about an app to readers: an event that is neither a request nor a session.
+    /// Publishes an app event that is neither a request nor a session to access log readers.
     pub(crate) fn add_note(&self, app: &Arc<str>, text: &str) {
         // The note may be dropped, because it is also in the node's own log.
         let _queue_full = self.writer.try_send(WriterMessage::Batch(Batch::note(app, text)));
@@ -102,7 +102,7 @@ impl AccessLog {
         }
     }
 
-    /// Registers a reader of an app if `is_new`, and otherwise unregisters one.
+    /// Registers a reader of an app's access log if `is_new`, and otherwise unregisters one.
     fn update_readers(&self, app: &str, is_new: bool) {
         let history = self.lock_history();
         let mut watched = BTreeMap::clone(&self.watched.load());
@@ -152,12 +152,12 @@ pub struct Watch {
     app: Box<str>,
     backlog: VecDeque<Arc<Batch>>,
     live: broadcast::Receiver<Arc<Batch>>,
-    /// Sequence number of the next record, if none is lost.
+    /// Sequence number of the next access log record that the reader expects, if none is lost.
     next_sequence: u64,
 }
 
 impl Watch {
-    /// Creates a reader for `app`, or for all apps if `app` is empty.
+    /// Creates an access log reader for `app`, or for all apps if `app` is empty.
     pub(crate) fn new(log: &Arc<AccessLog>, app: &str) -> Watch {
         log.update_readers(app, true);
         let history = log.lock_history();
@@ -167,7 +167,8 @@ impl Watch {
         Watch { log: Arc::clone(log), app: app.into(), backlog: batches, live, next_sequence }
     }
 
-    /// Whether all batches that were retained when this reader was created have been returned.
+    /// Whether this access log reader has caught up: it has returned all batches that were retained when it was
+    /// created.
     pub fn is_live(&self) -> bool {
         self.backlog.is_empty()
     }

@@ -57,7 +57,7 @@ pub fn parse() -> Step {
 
 const HEAD_BYTES_MAX: usize = 64 * 1024;
 
-/// Finds the pool for a host among `hosts` routes.
+/// Returns a benchmark that finds the pool for a host among `hosts` routes.
 pub fn route(hosts: usize) -> Step {
     let name = |number| format!("shop-{number}.example.com");
     let routes: Vec<RouteConfig> =
@@ -108,7 +108,7 @@ pub fn rewrite_response() -> Step {
     })
 }
 
-/// Chooses one of `endpoints` endpoints.
+/// Returns a benchmark in which the load balancer chooses one of `endpoints` endpoints.
 pub fn pick(strategy: &str, endpoints: u16) -> Step {
     let endpoint = |port| Endpoint::new(address(port), "a", 100);
     let mut set = EndpointSet::new((1..=endpoints).map(endpoint).collect(), (0..endpoints.into()).collect());

@@ -70,7 +70,7 @@ pub struct AppConfig {
     /// Request tracing; `None` = off.
     pub trace: Option<TraceConfig>,
     pub metrics: MetricsDetail,
-    /// Filters that requests pass through, in order, before the layers.
+    /// WebAssembly filters that requests pass through, in order, before the middleware layers.
     pub filters: Vec<FilterConfig>,
     /// Names of the [`crate::generation::layers::Layers`] that requests pass through, the outermost first.
     pub layers: Vec<String>,

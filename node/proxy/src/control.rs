@@ -73,14 +73,15 @@ pub(crate) enum Effect {
 #[derive(Default)]
 pub(crate) struct ControlState {
     apps: BTreeMap<Arc<str>, AppState>,
-    /// The ports. They are boxed, because a `BTreeMap` filled in ascending order leaves its nodes half empty.
+    /// The state of each bound port. The entries are boxed, because a `BTreeMap` filled in ascending order leaves its
+    /// nodes half empty.
     ports: BTreeMap<PortKey, Box<Port>>,
     force_closes: Vec<ScheduledClose>,
     /// Apps that the next `reconcile` must visit.
     dirty: BTreeSet<Arc<str>>,
-    /// Ports that were bound for a dirty app, whether or not preparing its generation succeeded.
+    /// Ports that were bound for an app that awaits reconciliation, whether or not preparing its generation succeeded.
     bound: BTreeSet<PortKey>,
-    /// Ports that at least one app is about to leave.
+    /// Ports on which at least one app is about to stop listening.
     closing: BTreeSet<PortKey>,
     /// Port numbers that must not start listening yet.
     deferred: BTreeSet<u16>,
@@ -94,7 +95,8 @@ pub(crate) struct ControlState {
     weights: BTreeMap<Arc<str>, Arc<Weights>>,
     groups: Groups,
     last_id: u64,
-    /// See [`crate::proxy::Proxy::allow_mixed_port_settings`].
+    /// Whether apps that share a port may have different port settings; see
+    /// [`crate::proxy::Proxy::allow_mixed_port_settings`].
     pub(crate) allows_mixed_port_settings: bool,
     pub(crate) source: SocketSource,
     pub(crate) handed_over: HandedOffPorts,
@@ -132,7 +134,7 @@ impl Reloadables {
     }
 }
 
-/// How long the ports of an evicted app keep accepting.
+/// How long the ports of an evicted app keep accepting connections before they close.
 const EVICTED_HORIZON: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
@@ -147,8 +149,8 @@ struct AppState {
     generations: BTreeMap<u64, Box<GenerationEntry>>,
     /// The traffic split between two serving generations; `None` if at most one serves.
     shares: Option<TrafficShares>,
-    /// Whether the app's ports close after `EVICTED_HORIZON` rather than the full close horizon. Preparing a generation
-    /// clears it.
+    /// Whether the app was evicted, so that its ports close after `EVICTED_HORIZON` rather than the full close delay.
+    /// Preparing a generation clears this flag.
     is_evicted: bool,
 }
 
@@ -166,7 +168,7 @@ struct GenerationEntry {
     /// The pools that resolve and health-check the targets; released when no traffic can reach the generation.
     pools: Vec<Arc<RunningPool>>,
     phase: Phase,
-    /// Whether the generation served until another one replaced it. It then keeps no port open.
+    /// Whether the generation was serving and has been replaced by another. A replaced generation keeps no port open.
     is_superseded: bool,
     force_close_at: Option<Instant>,
 }
@@ -393,7 +395,7 @@ impl ControlState {
         self.update_pools(app, compiler);
     }
 
-    /// Replaces all groups, for running apps and for those that are prepared later.
+    /// Replaces the limits and members of all app groups, for running apps and for those that are prepared later.
     pub(crate) fn set_groups(&mut self, groups: BTreeMap<String, GroupConfig>, compiler: &Compiler<'_>) {
         self.groups.replace(groups);
         for (name, app) in &self.apps {
@@ -568,7 +570,8 @@ impl ControlState {
         }
     }
 
-    /// Takes every step that is due at `now`, and returns the effects to execute. Idempotent.
+    /// Performs all state changes of ports and generations that are due at `now`, and returns the side effects to
+    /// execute. Idempotent.
     pub(crate) fn reconcile(&mut self, now: Instant, horizon: Duration) -> Vec<Effect> {
         let mut effects = Vec::new();
         for (key, app) in self.due_ports() {
@@ -636,7 +639,8 @@ impl ControlState {
             .collect()
     }
 
-    /// Returns the ports where a step may be due: those of dirty apps, and those that an app is leaving.
+    /// Returns the ports whose state may need to change: those of apps that await reconciliation, and those on which an
+    /// app is about to stop listening.
     fn due_ports(&self) -> BTreeSet<(PortKey, Arc<str>)> {
         let mut due = BTreeSet::new();
         for app in &self.dirty {
@@ -744,7 +748,7 @@ impl ControlState {
         self.dirty.extend(port.owners.into_keys());
     }
 
-    /// Closes every port now, even those that are needed.
+    /// Closes every port immediately, even those that an app still uses.
     pub(crate) fn close_all(&mut self, now: Instant) -> Vec<Effect> {
         self.ports.retain(|_, port| port.stage != PortStage::Bound);
         self.ports
@@ -998,7 +1002,7 @@ impl ControlState {
         self.apps.get(app)?.generations.get(&number).map(Box::as_ref)
     }
 
-    /// Returns a generation's entry for modification, and marks its app as dirty.
+    /// Returns a generation's entry for modification, and marks its app for the next reconciliation.
     fn entry_mut(&mut self, app: &str, number: u64) -> Option<&mut GenerationEntry> {
         let (name, _) = self.apps.get_key_value(app)?;
         self.dirty.insert(Arc::clone(name));

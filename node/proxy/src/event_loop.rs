@@ -5,7 +5,7 @@
 use std::{
     io,
     pin::pin,
-    rc::{Rc, Weak},
+    rc::Rc,
     sync::{self, Arc},
     thread,
     time::Duration,
@@ -22,7 +22,7 @@ use crate::{
     accept::listener::Listeners,
     net::socket::PortSockets,
     port::{ListenerState, PortBinding},
-    runtime::{clock::TICK, sweep::SweepList, time_slice},
+    runtime::{clock::TICK, time_slice},
     upstream::pool::RunningPool,
     worker::{MAINTENANCE_INTERVAL, Worker, WorkerShared},
 };
@@ -49,13 +49,13 @@ pub(crate) enum WorkerCommand {
     Stop,
     /// Abort all connections.
     AbortAll,
-    /// Exit the thread.
+    /// Tells the worker thread to exit.
     Exit,
     /// Preconnect to the endpoints of a pool, for as long as the pool runs.
     Preconnect { pool: sync::Weak<RunningPool> },
     /// Reply with the ids of the listeners on which this worker accepts connections.
     ListListeners { reply: oneshot::Sender<Vec<u64>> },
-    /// Block the thread; for tests of the watchdog.
+    /// Blocks the worker thread for the given time, to test the watchdog.
     #[cfg(feature = "test-hooks")]
     Stall { time: Duration },
     /// Make the accept task of a port panic; for tests of its restart.

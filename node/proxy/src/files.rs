@@ -26,7 +26,8 @@ pub(crate) use value::SecretValue;
 
 /// The in-memory directories of this process, by path. Like the file system, they are shared by all its proxies.
 static DIRECTORIES: RwLock<BTreeMap<PathBuf, Directory>> = RwLock::new(BTreeMap::new());
-/// Version counter. No version is used twice, so a file that is removed and written again counts as changed.
+/// Version counter for in-memory files. No version is used twice, so a file that is removed and written again counts as
+/// changed.
 static VERSIONS: AtomicU64 = AtomicU64::new(0);
 
 /// A flat directory that exists only in the memory of this process, for keys that must not be written to a disk.
@@ -39,7 +40,7 @@ pub struct MemoryDirectory {
 }
 
 struct Directory {
-    /// Changes whenever a file is written or removed.
+    /// The version of an in-memory directory, which changes whenever one of its files is written or removed.
     version: u64,
     files: BTreeMap<OsString, File>,
 }
@@ -47,7 +48,8 @@ struct Directory {
 struct File {
     version: u64,
     content: Secret<Vec<u8>>,
-    /// Set once a route uses the file as a header value, and passed on to the file that replaces it.
+    /// The content of an in-memory file as a header value. Set once a route uses it as one, and passed on to the file
+    /// that replaces it.
     header_value: OnceLock<SecretValue>,
 }
 
@@ -60,7 +62,7 @@ pub(crate) enum Entry {
 }
 
 impl MemoryDirectory {
-    /// Creates an empty directory. `None` if the process has one with this path already.
+    /// Creates an empty in-memory directory. Returns `None` if the process already has one with this path.
     pub fn create(path: impl Into<PathBuf>) -> Option<Self> {
         let path = path.into();
         let mut directories = DIRECTORIES.write().unwrap_or_else(PoisonError::into_inner);

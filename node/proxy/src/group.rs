@@ -23,7 +23,7 @@ const LOCAL: [IpNet; 5] = [
     IpNet::V6(Ipv6Net::new_assert(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0), 32)),
 ];
 
-/// The limits of a group, and its apps.
+/// A group of apps, with the connection limit and allowed upstream networks that they share.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupConfig {
     pub apps: BTreeSet<Arc<str>>,
@@ -65,7 +65,7 @@ struct Group {
 #[derive(Default)]
 pub(crate) struct Membership(ArcSwapOption<Group>);
 
-/// The group has reached its connection limit.
+/// The error returned when a group of apps has reached its shared connection limit.
 pub(crate) struct GroupFull;
 
 impl Membership {
@@ -83,7 +83,7 @@ impl Membership {
     }
 }
 
-/// The groups of a proxy.
+/// The app groups of a proxy. The apps of a group share a connection limit and a list of allowed upstream networks.
 #[derive(Default)]
 pub(crate) struct Groups {
     by_app: BTreeMap<Arc<str>, Arc<Group>>,

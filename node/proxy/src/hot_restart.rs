@@ -49,7 +49,8 @@ pub(crate) enum SocketSource {
     Bind,
     /// The port gets its sockets later, from the old process.
     Await,
-    /// The port gets its sockets from this map, or is bound if they are not there.
+    /// The port uses the sockets inherited from the old process in a hot restart, or binds new ones if it inherited
+    /// none.
     Inherit(BTreeMap<PortKey, PortSockets>),
 }
 
@@ -57,7 +58,7 @@ pub(crate) enum SocketSource {
 pub(crate) type HandedOffPorts = BTreeSet<PortKey>;
 
 impl SocketSource {
-    /// Takes the sockets for a port; `None` if it must be bound.
+    /// Takes the sockets that a port inherits in a hot restart; `None` if new ones must be bound.
     pub(crate) fn take(&mut self, key: PortKey) -> Option<PortSockets> {
         match self {
             Self::Bind => None,
@@ -73,8 +74,8 @@ impl Proxy {
         self.state().source = SocketSource::Await;
     }
 
-    /// Duplicates the sockets of all ports that are not about to close. From now on, a port that closes in this process
-    /// stays open in the other one.
+    /// Duplicates the sockets of all ports that are not about to close, for the new process in a hot restart. From now
+    /// on, a port that closes in this process stays open in the new one.
     pub fn hand_off_sockets(&self) -> io::Result<Vec<InheritedPort>> {
         let (ports, channels) = self.state().hand_off_sockets()?;
         channels
@@ -89,7 +90,8 @@ impl Proxy {
         self.state().cancel_handoff();
     }
 
-    /// Assigns these sockets to the ports that wait for them. Waiting ports that are not in the list are bound now.
+    /// Assigns the sockets inherited in a hot restart to the ports that wait for them. Waiting ports that are not in
+    /// the list are bound now.
     pub fn inherit(&self, ports: Vec<InheritedPort>) -> Result<(), PrepareError> {
         let workers = self.workers();
         self.state().inherit(ports, workers)
@@ -100,7 +102,7 @@ impl Proxy {
         self.state().source = SocketSource::Bind;
     }
 
-    /// Returns the policies of all serving ports that have a client CA.
+    /// Returns the client certificate policies of all serving ports that have a client CA.
     pub fn client_policies(&self) -> ClientPolicies {
         self.state().client_policies()
     }

@@ -519,7 +519,7 @@ impl TargetDetailMetrics {
 }
 
 cells! {
-    /// How often one worker has reached each limit.
+    /// Counters of how often one worker has hit each of the proxy's limits.
     LimitMetrics {
         connections: LocalCounter, per_source: LocalCounter, in_flight: LocalCounter, target_hard: LocalCounter, pending: LocalCounter,
         pending_timeout: LocalCounter, rate_keys: LocalCounter, memory: LocalCounter, header_bytes: LocalCounter, header_fields: LocalCounter, request_line: LocalCounter,

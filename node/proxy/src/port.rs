@@ -112,7 +112,7 @@ pub(crate) struct PortBinding {
 pub(crate) struct PortBindings {
     /// The only app on the port, which receives all traffic; `None` if several apps share the port.
     pub(crate) exclusive: Option<Arc<PortBinding>>,
-    /// Any one of the apps, for the settings that all of them have in common.
+    /// Any one of the apps that share the port, used to read the settings that all of them have in common.
     pub(crate) first: Arc<PortBinding>,
     pub(crate) hosts: HostTable,
     /// The app that receives all host names that no other app has claimed.
@@ -186,9 +186,9 @@ impl PortBindings {
 pub(crate) struct LocalPort {
     pub(crate) listener: Arc<ListenerState>,
     bindings: RefCell<Cache<Arc<BindingsCell>, Option<Arc<PortBindings>>>>,
-    /// The cached binding of a port with only one app, and the table it was read from.
+    /// The cached app of a port that has only one, and the shared table of the port's apps that it was read from.
     exclusive: RefCell<Option<(Arc<PortBindings>, Rc<LocalBinding>)>>,
-    /// The bindings that this worker has served on the port, by id.
+    /// This worker's state for each app that it has served on the port, by binding id.
     known: RefCell<HashMap<u64, Rc<LocalBinding>>>,
     all_known: Rc<KnownBindings>,
     /// Number of connections that closed after a single request, since the accept loop last reset this counter.
@@ -198,7 +198,7 @@ pub(crate) struct LocalPort {
     pub(crate) inject_panic: Cell<bool>,
 }
 
-/// All port bindings that a worker has served, as pairs of port and binding id.
+/// All apps that a worker has served on any port, as pairs of the port and the id of the app's binding to it.
 pub(crate) type KnownBindings = SweepList<(Weak<LocalPort>, u64)>;
 
 /// One worker's view of a [`PortBinding`].
@@ -216,7 +216,8 @@ pub(crate) struct ListenerRef {
     pub(crate) binding: Rc<LocalBinding>,
     /// The client's TLS state, if this proxy terminates TLS.
     pub(crate) tls: Option<Rc<TlsClient>>,
-    /// `None` for a connection without TLS to an app that had no filters when it was accepted.
+    /// The connection properties that filters can read. `None` for a connection without TLS to an app that had no
+    /// filters when it was accepted.
     pub(crate) info: Option<Arc<ConnectionInfo>>,
 }
 
@@ -311,8 +312,8 @@ impl LocalPort {
         Rc::clone(known.entry(binding.id).or_insert_with(fresh))
     }
 
-    /// Releases a stale binding table, so that an idle port does not keep an old generation alive. The current table is
-    /// loaded when the next client arrives.
+    /// Releases the worker's cached table of the port's apps if it is outdated, so that an idle port does not keep an
+    /// old generation alive. The current table is loaded when the next client arrives.
     pub(crate) fn release_stale(&self) {
         let mut cache = self.bindings.borrow_mut();
         let latest = cache.load();
@@ -324,8 +325,8 @@ impl LocalPort {
         }
     }
 
-    /// Releases the old generations of one binding. Returns false, and drops the binding, if its app was removed from
-    /// the port and nothing uses it any more.
+    /// Releases the old generations of one app on this port. Returns false, and drops the worker's state for the app,
+    /// if it was removed from the port and nothing uses it any more.
     pub(crate) fn release_stale_binding(&self, worker: &Rc<Worker>, binding: u64) -> bool {
         let mut known = self.known.borrow_mut();
         let Some(local) = known.get(&binding) else { return false };

@@ -39,12 +39,9 @@ use crate::{
         socket::{default_close_horizon, owner},
     },
     secret::Secret,
-    upstream::{
-        Resolver, Weights, balance::Strategies, discovery::Sources, local_apps::RequestCounts,
-        pool::RunningPool,
-    },
+    upstream::{Resolver, Weights, balance::Strategies, discovery::Sources, pool::RunningPool},
     worker::{
-        self, HandshakeLimits, WorkerShared,
+        HandshakeLimits, WorkerShared,
         overload::{self, Overload},
         watchdog::Watchdog,
     },
@@ -62,7 +59,7 @@ const CUT_GRACE: Duration = Duration::from_secs(1);
 const HANDSHAKE_GRACE: Duration = Duration::from_millis(250);
 /// How long to search for the process that holds a port; after that the error does not name it.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long an audit waits for each worker to report which ports it accepts on.
+/// How long the check for configuration drift waits for each worker to report which ports it accepts connections on.
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often certificate and password files are checked for changes.
 const FILE_POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -117,7 +114,7 @@ pub struct ProbeListener {
 }
 
 impl ProbeListener {
-    /// The address to connect to.
+    /// Returns the loopback address of the probe listener.
     pub fn address(&self) -> SocketAddr {
         self.address
     }

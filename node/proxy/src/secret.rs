@@ -12,7 +12,7 @@ impl<T> Secret<T> {
         Secret(value)
     }
 
-    /// Returns the value. The caller must not log it or write it anywhere.
+    /// Returns the secret value. The caller must not log it or write it anywhere.
     pub(crate) fn reveal(&self) -> &T {
         &self.0
     }

@@ -22,7 +22,8 @@ pub(crate) struct Services {
     pub(crate) buffers: Rc<ReadBufferPool>,
     pub(crate) write_buffers: Rc<WriteBufferPool>,
     pub(crate) pipes: PipePool,
-    /// Pooled heads for HTTP/2 responses, which are decoded before their requests poll for them.
+    /// Pool of reusable message heads (status and headers) for HTTP/2 responses, which are decoded before the
+    /// requesting task polls for them.
     pub(crate) heads: Rc<ObjectPool<Head>>,
     /// The part of the process's memory budget that flow-control windows may grow by.
     pub(crate) window_budget: Arc<WindowBudget>,

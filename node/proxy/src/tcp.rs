@@ -29,7 +29,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    access_log::{AttemptLog, RecordBuilder},
+    access_log::AttemptLog,
     config::ProxyVersion,
     generation::{
         session::AdmittedConnection,
@@ -66,13 +66,14 @@ pub(crate) mod socket;
 
 use linger::SendQueues;
 
-/// A splice of fewer bytes than this ends bulk mode. It is half of the full buffer that starts bulk mode, so that a
-/// stream in between does not switch at every read.
+/// A session switches from splice(2) back to buffered copying when a splice moves fewer bytes than this. It is half of
+/// the full-buffer read that starts splicing, so that a stream in between does not switch at every read.
 const BULK_BYTES_MIN: usize = crate::runtime::buffers::BUFFER_BYTES / 2;
 /// Session age at which TCP keepalive is enabled, so that short sessions save its four system calls. It is far below
 /// the idle time after which the first keepalive probe is due.
 const KEEPALIVE_DELAY: Duration = Duration::from_secs(1);
-/// Number of bytes that one direction copies before it yields to other tasks: about a third of a millisecond.
+/// Number of bytes that one direction of a TCP session copies before it yields to other tasks: about a third of a
+/// millisecond.
 const YIELD_AFTER_BYTES: u64 = 1024 * 1024;
 
 /// What was read from a connection before its session began.
@@ -213,7 +214,7 @@ pub(crate) async fn serve_with_preamble(
     }
 }
 
-/// A running session. It holds a guard of its generation, but no large data.
+/// A running TCP session. It holds a guard that marks its generation as in use, but no large data.
 struct Session {
     upstream: Stream,
     idle: Duration,
@@ -226,7 +227,8 @@ struct Session {
     _health_watch: Option<HealthWatch>,
 }
 
-/// A task that aborts a session when its endpoint is marked down. Dropping it cancels only the task.
+/// Handle to a task that aborts a session when its endpoint is marked down. Dropping the handle cancels that task, but
+/// not the session.
 struct HealthWatch(AbortHandle);
 
 impl HealthWatch {
@@ -500,7 +502,8 @@ pub(crate) enum CopyError {
 /// Decides how a session ends, from the state of its two directions.
 #[derive(Default)]
 pub(crate) struct CloseTracker {
-    /// Set once a write to one side has failed. Data that this side sent earlier may still have to be forwarded.
+    /// The session's close reason, set once a write to one peer has failed. Data that this peer sent earlier may still
+    /// have to be forwarded.
     write_failure: Option<CloseReason>,
 }
 
@@ -536,10 +539,10 @@ impl CloseTracker {
     }
 }
 
-/// One direction of a session.
+/// One direction of a TCP session: client to upstream, or upstream to client.
 struct Direction<'a> {
     prefix: Bytes,
-    /// Held only while there are bytes in it, or while there may be more to read.
+    /// The copy buffer, held only while it contains bytes or while there may be more to read.
     buffer: Option<Buffer>,
     filled: Range<usize>,
     /// The splice pipe, held only while in use. Nothing is read while the buffer, the pipe or `prefix` holds bytes, so
@@ -557,11 +560,11 @@ struct Direction<'a> {
     sent: &'a LocalCounter,
 }
 
-/// The state of one direction.
+/// The copy state of one direction of a TCP session.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DirectionState {
     Open,
-    /// Everything was read, but not everything was written.
+    /// The source has reached EOF, but some of its data has not been written to the destination yet.
     Draining,
     Done,
 }
@@ -650,8 +653,9 @@ impl<'a> Direction<'a> {
         Ok(())
     }
 
-    /// Reads into a pipe. Returns false if that gave nothing and a real read must find out why: `splice` stops before
-    /// urgent data (tcp(7), `MSG_OOB`) and reports the end, or would-block, although more bytes follow.
+    /// Splices from the socket into a pipe. Returns false if no bytes were moved and an ordinary read must find out
+    /// why: `splice` stops before urgent data (tcp(7), `MSG_OOB`) and reports EOF or would-block although more bytes
+    /// follow.
     fn splice(&mut self, worker: &Worker, from: &TcpStream) -> io::Result<bool> {
         if self.pipe.is_none() {
             self.pipe = worker.pipes.take();

@@ -14,9 +14,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use rustls::{
-    ServerConfig, SupportedProtocolVersion, crypto::CryptoProvider, server::NoServerSessionStorage,
-};
+use rustls::{ServerConfig, SupportedProtocolVersion, server::NoServerSessionStorage};
 
 use crate::{
     certificate::{
@@ -47,7 +45,8 @@ pub(crate) struct Tls {
     current: ArcSwap<Settings>,
     /// The id of the current client certificate policy, which is checked on every request.
     policy_id: AtomicU64,
-    /// The state of the files at the last load. `None` once the policy comes from another process instead.
+    /// The state of the port's TLS files at the last load, used to detect changes. `None` once the client certificate
+    /// policy comes from another process instead.
     file_stamps: Mutex<Option<Vec<FileStamp>>>,
 }
 
@@ -72,7 +71,7 @@ impl Tls {
         })
     }
 
-    /// The settings for a handshake that begins now.
+    /// Returns the port's current TLS settings, to be used for a new handshake.
     pub(crate) fn current(&self) -> Arc<Settings> {
         self.current.load_full()
     }
@@ -87,7 +86,7 @@ impl Tls {
         self.current().resolver.served(scanned)
     }
 
-    /// Reloads the files if they have changed. If they are invalid, the old certificates stay in use.
+    /// Reloads the port's TLS files if they have changed. If they are invalid, the old certificates stay in use.
     pub(crate) fn refresh(&self) {
         let mut stamps = self.file_stamps.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(stamps) = stamps.as_mut() else { return };
@@ -110,7 +109,7 @@ impl Tls {
         }
     }
 
-    /// Replaces the client policy with one that does not come from the files, and stops reloading the files.
+    /// Replaces the client certificate policy with `source`, and stops reloading the port's TLS files.
     pub(crate) fn enforce(&self, source: &Arc<ClientPolicy>) -> Result<(), String> {
         let mut stamps = self.file_stamps.lock().unwrap_or_else(PoisonError::into_inner);
         let previous = self.current();

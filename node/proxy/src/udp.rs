@@ -60,7 +60,8 @@ use session::{FlowKey, RetrySession, Session, SessionState};
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of sweep steps needed to check every session.
 const SWEEP_STEPS: usize = 10;
-/// How long the socket of a finished request is kept for the client's next one, in milliseconds.
+/// How long the upstream socket of a finished UDP request is kept for reuse by the same client's next request, in
+/// milliseconds.
 const IDLE_SOCKET_MILLIS: u64 = 1_000;
 /// Maximum number of idle sockets kept for reuse. Clients that use a new source port for each request never reuse them.
 const IDLE_SOCKETS_MAX: usize = 256;
@@ -110,7 +111,7 @@ pub(crate) async fn serve(
     .await
 }
 
-/// The sessions of a port on one worker.
+/// The UDP sessions of one listening port on one worker.
 struct Relay {
     worker: Rc<Worker>,
     port: Rc<LocalPort>,
@@ -119,15 +120,18 @@ struct Relay {
     by_flow: HashMap<FlowKey, usize>,
     /// Number of sessions that have not ended; the other entries of `sessions` are idle sockets kept for reuse.
     active_count: usize,
-    /// Number of sessions that receive all datagrams of their client, as opposed to per-request sessions.
+    /// Number of UDP sessions that forward all of a client's datagrams to one target, as opposed to sessions that last
+    /// for a single request.
     per_client_count: usize,
-    /// Ended sessions whose sockets are kept for reuse, oldest first, each with its close sequence number.
+    /// Ended UDP sessions whose sockets are kept for reuse, oldest first. Each has the sequence number assigned when it
+    /// ended, to detect stale entries.
     idle_sockets: VecDeque<(usize, u64)>,
     close_seq: u64,
     /// Polls the target sockets of all sessions; created with the first session.
     poller: Option<TargetPoller>,
     registry: Option<mio::Registry>,
-    /// One timer for each generation that sessions use or have used, through which those sessions can be aborted.
+    /// One timer for each generation that UDP sessions use or have used. Aborting a timer closes the sessions of its
+    /// generation.
     generations: Vec<(u64, Timer)>,
     sweep_timer: Timer,
     sweep_cursor: usize,
@@ -140,11 +144,11 @@ struct TargetPoller {
     events: Events,
 }
 
-/// Responses that were received into the batch and are not sent yet.
+/// UDP responses from targets that are in the receive batch and have not been sent to their clients yet.
 #[derive(Default)]
 struct Replies {
     pending: Vec<Reply>,
-    /// The first free slot of the batch.
+    /// Index of the first free datagram buffer in the receive batch.
     next_slot: usize,
 }
 
@@ -496,7 +500,7 @@ impl Relay {
         }
     }
 
-    /// Ends a session, and keeps its socket for the next request of the client if there may be one.
+    /// Ends a UDP session, and keeps its upstream socket for reuse if the client may send another request.
     fn close_session(&mut self, id: usize, reason: CloseReason) {
         let session = &mut self.sessions[id];
         let Some(state) = session.state.take() else { return };
@@ -567,7 +571,7 @@ impl Relay {
         }
     }
 
-    /// Checks the next part of the sessions for idle timeouts.
+    /// Checks the next subset of UDP sessions for idle timeouts; successive calls cover all sessions.
     fn sweep(&mut self) {
         let now = self.worker.clock.now();
         let step = self.sessions.capacity() / SWEEP_STEPS + 1;

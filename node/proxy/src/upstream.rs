@@ -59,14 +59,15 @@ pub struct EndpointSet {
     pub endpoints: Vec<Endpoint>,
     /// Indexes into `endpoints` of those that may be chosen now, ascending.
     pub available: Vec<u32>,
-    /// Indexes of endpoints that could serve as well but are held back: backups, and endpoints in other zones. They are
-    /// for retries that have tried everything in `available`.
+    /// Indexes of usable endpoints that get no normal traffic: backups, and endpoints in other zones. A retry uses them
+    /// once it has tried every endpoint in `available`.
     pub reserve: Vec<u32>,
     /// The cumulative effective weights of the available endpoints, for weighted picks.
     weighted_index: weighted_index::WeightedIndex,
     layout: Option<Arc<dyn Any + Send + Sync>>,
     version: u64,
-    /// Whether any endpoint has a half-open circuit breaker, so that a pick must check whether it may try that endpoint.
+    /// Whether any endpoint has a half-open circuit breaker, in which case the load balancer must check whether it may
+    /// send a trial request to that endpoint.
     pub(crate) has_half_open: bool,
     /// Whether any host has both IPv4 and IPv6 addresses.
     pub(crate) has_dual_stack: bool,
@@ -80,11 +81,12 @@ pub struct Endpoint {
     pub target: Arc<str>,
     /// Share of the traffic, relative to the other endpoints; 0 = none.
     pub weight: u32,
-    /// Request outcomes at the endpoint; `None` if they are not tracked.
+    /// Statistics on the outcomes of requests to the endpoint; `None` if they are not tracked.
     pub(crate) stats: Option<Arc<EndpointStats>>,
     /// Whether the endpoint's circuit breaker is half-open.
     pub(crate) is_half_open: bool,
-    /// Index of the host within its target, if the host has both IPv4 and IPv6 addresses.
+    /// Index of the endpoint's host among the hosts that its target resolves to; set only if that host has both IPv4
+    /// and IPv6 addresses.
     pub(crate) dual_stack: Option<u16>,
     /// Cancelled when health checks mark the endpoint down, which closes its sessions; `None` if sessions stay open.
     pub(crate) down_token: Option<Arc<CancellationToken>>,
@@ -101,8 +103,9 @@ impl PartialEq for Endpoint {
 }
 
 impl EndpointSet {
-    /// Makes a set. `available` are indexes into `endpoints`, ascending. Endpoints of weight 0 are known and checked
-    /// but take no traffic, so they are removed here and no strategy has to consider them.
+    /// Creates an endpoint set. `available` are indexes into `endpoints`, ascending. Endpoints of weight 0 are health
+    /// checked but take no traffic, so they are removed from `available` here and no load balancing strategy has to
+    /// consider them.
     pub fn new(endpoints: Vec<Endpoint>, mut available: Vec<u32>) -> Self {
         available.retain(|&i| endpoints[i as usize].weight > 0);
         let chosen = available.iter().map(|&i| (i, endpoints[i as usize].weight)).collect();
@@ -129,31 +132,34 @@ impl EndpointSet {
         }
     }
 
-    /// Adds the lookup data that a strategy has prepared for this set.
+    /// Attaches the lookup data, such as a hash ring, that a load balancing strategy has precomputed for this endpoint
+    /// set.
     #[must_use]
     pub fn with_layout(mut self, layout: &Layout) -> Self {
         self.layout = Some(layout(&self));
         self
     }
 
-    /// Reuses the lookup data of another set. That data depends only on the endpoints and on which of them are available.
+    /// Reuses the load balancer's precomputed lookup data from another endpoint set. That data depends only on the
+    /// endpoints and on which of them are available.
     fn with_layout_of(mut self, other: &Self) -> Self {
         self.layout.clone_from(&other.layout);
         self
     }
 
-    /// Returns the lookup data of the strategy for this set, if its type is `T`.
+    /// Returns the lookup data that the load balancing strategy has precomputed for this endpoint set, if its type is
+    /// `T`.
     pub fn layout<T: Any>(&self) -> Option<&T> {
         self.layout.as_ref()?.downcast_ref()
     }
 
-    /// Returns a process-wide unique id of this set, for strategies that cache state per set.
+    /// Returns a process-wide unique id of this endpoint set, for load balancing strategies that cache state per set.
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// Returns the available endpoints with their configured weights. Lookup data is made from these, so that a slow
-    /// start does not move keys.
+    /// Returns the available endpoints with their configured weights. Consistent hashing tables are built from these
+    /// weights, so that slow start does not remap hash keys.
     pub fn eligible(&self) -> impl Iterator<Item = (u32, u32)> + '_ {
         self.available.iter().map(|&endpoint| (endpoint, self.endpoints[endpoint as usize].weight))
     }
@@ -229,16 +235,17 @@ pub type Weights = BTreeMap<String, u32>;
 /// Callback for endpoint changes. It receives human-readable messages that describe them.
 pub(crate) type OnChange = dyn Fn(&[String]) + Send + Sync;
 
-/// The control side of one pool, with the data that it publishes.
+/// The control plane state of one upstream pool, with the endpoint set and target status that it publishes.
 pub struct Upstream {
     set: ArcSwap<EndpointSet>,
     status: ArcSwap<Vec<TargetStatus>>,
     /// TLS and other settings for the connections of health checks.
     transport: Option<Arc<UpstreamTransport>>,
     weights: ArcSwap<Weights>,
-    /// Wakes the task after a change of `weights`.
+    /// Wakes the pool's background task after a change of `weights`.
     weights_changed: Notify,
-    /// Whether the endpoints can never change, in which case the pool has no task.
+    /// Whether the pool's endpoints can never change, in which case it needs no background task for DNS lookups and
+    /// health checks.
     is_static: AtomicBool,
     exclusions: Exclusions,
 }
@@ -280,8 +287,8 @@ impl Upstream {
         )
     }
 
-    /// Starts the pool with a resolver; `None` = the resolver of this runtime. `changed` also receives messages that
-    /// describe the endpoint changes.
+    /// Starts the pool's DNS lookups and health checks with the given DNS resolver; `None` = the resolver of this
+    /// runtime. The `changed` callback also receives messages that describe the endpoint changes.
     #[allow(clippy::too_many_arguments, reason = "all of them are needed to start a pool")]
     pub(crate) fn start_with(
         resolver: Option<Arc<Resolver>>,
@@ -334,7 +341,7 @@ impl Upstream {
         &self.exclusions.listen_addresses
     }
 
-    /// Whether an endpoint is a port of the app itself.
+    /// Whether an endpoint address is one of the app's own listen addresses, which would create a forwarding loop.
     fn is_own_listener(&self, address: &Address) -> bool {
         let Some(to) = address.inet() else { return false };
         let is_match = |listen: &SocketAddr| {
@@ -345,7 +352,7 @@ impl Upstream {
         self.listen_addresses().iter().any(is_match)
     }
 
-    /// Whether an endpoint is outside the networks of the app's group.
+    /// Whether an endpoint address is outside the networks that the app's group is allowed to connect to.
     fn is_denied(&self, address: &Address) -> bool {
         address.inet().is_some_and(|to| !self.exclusions.membership.may_connect_to(to.ip()))
     }
@@ -355,7 +362,7 @@ impl Upstream {
         self.transport.as_ref()
     }
 
-    /// Returns the set that workers choose from: one atomic read, no lock.
+    /// Returns the current endpoint set that workers load balance over. Reading it takes one atomic load and no lock.
     pub fn set(&self) -> &ArcSwap<EndpointSet> {
         &self.set
     }

@@ -5,34 +5,22 @@
 use std::{
     cell::{Cell, RefCell},
     collections::HashMap,
-    io,
     ops::Deref,
-    pin::pin,
     rc::{Rc, Weak},
     sync::{
-        self, Arc, Mutex, MutexGuard, OnceLock, PoisonError,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    thread,
     time::Duration,
 };
 
-use flotilla_http::{
-    head::Head,
-    pool::{ObjectPool, WriteBufferPool},
-};
-use metrics::Counter;
-use tokio::{
-    runtime::{Builder, LocalOptions, RuntimeMetrics},
-    sync::{mpsc, oneshot},
-    task::yield_now,
-    time::{Instant, MissedTickBehavior},
-};
+use flotilla_http::pool::ObjectPool;
+use tokio::time::Instant;
 
 use crate::{
     access_log::{self, AccessLog},
     acme_challenge,
-    config::{Http2Limits, PoolConfig, ProxyConfig},
+    config::{Http2Limits, ProxyConfig},
     generation::{
         filters::{Filter, Filters},
         layers::Layers,
@@ -43,23 +31,14 @@ use crate::{
         mirror::MirrorLimiter, parking::ParkedConnections,
     },
     limit::admission::Admission,
-    metrics::{AppMetrics, FilterMetrics, LimitMetrics, Registry, TargetMetrics},
-    net::socket::PortSockets,
-    port::{KnownBindings, ListenerState, LocalPort, PortBinding, tls_client::TlsClient},
-    runtime::{
-        buffers::ReadBufferPool,
-        clock::{Clock, TICK, millis},
-        pipe::PipePool,
-        sweep::SweepList,
-        time_slice,
-    },
+    metrics::FilterMetrics,
+    port::{KnownBindings, ListenerState, LocalPort, tls_client::TlsClient},
+    runtime::{clock::millis, sweep::SweepList},
     secret::Secret,
     services::Services,
-    tls::{failure::FailureLog, upstream::UpstreamTransport},
+    tls::failure::FailureLog,
     upstream::{
-        Endpoint,
         balance::Strategies,
-        conn_pool::{EndpointSettings, LocalEndpoint, LocalEndpoints},
         local_apps::{LocalApps, RequestCounts},
     },
     worker::{overload::Overload, preconnect::Preconnector},
@@ -73,8 +52,8 @@ pub(crate) mod watchdog;
 const LOOP_LOG_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between maintenance passes, which flush metrics, close idle connections and free unused state.
 pub(crate) const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(500);
-/// Idle timeout of a connection that is being drained. A client in the middle of a page load thus receives the close
-/// signal with a response instead.
+/// Idle timeout of a connection that is being drained. The delay lets a client in the middle of a page load send its
+/// next request and learn from the response that the connection is closing.
 const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Data that all workers and the control plane share.
@@ -94,7 +73,7 @@ pub(crate) struct WorkerShared {
     pub(crate) acme_challenges: acme_challenge::ChallengeStore,
     /// QUIC state common to all ports, created for the first port with HTTP/3.
     pub(crate) quic: OnceLock<QuicShared>,
-    /// See [`crate::proxy::Proxy::set_reset_secret`].
+    /// The secret from which QUIC stateless reset tokens are derived; see [`crate::proxy::Proxy::set_reset_secret`].
     pub(crate) reset_secret: OnceLock<Secret<[u8; 32]>>,
     pub(crate) log: Arc<AccessLog>,
     pub(crate) release_memory: fn(),

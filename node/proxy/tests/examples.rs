@@ -176,7 +176,8 @@ struct Load {
 }
 
 impl Load {
-    /// Uses one connection for all requests if `keep_alive` is set, and otherwise a new one for each request.
+    /// Sends requests until stopped: over one connection if `keep_alive` is set, and otherwise over a new one for each
+    /// request.
     async fn run(&self, address: SocketAddr, keep_alive: bool) -> anyhow::Result<()> {
         let mut client = Client::connect(address).await?;
         while !self.stop.load(Relaxed) {

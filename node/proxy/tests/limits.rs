@@ -93,7 +93,8 @@ fn every_limit_is_enabled_by_default() {
     assert_eq!((retry.attempts, retry.budget_percent, retry.hedge), (1, 20, None));
 }
 
-/// A way to reach a limit: a configuration, a number of connections, and the bytes that each of them sends.
+/// A test case that drives the proxy to a resource limit: a configuration, a number of connections, and the bytes that
+/// each connection sends.
 struct Case {
     limit: &'static str,
     configure_app: fn(&mut AppConfig),
@@ -111,7 +112,7 @@ fn case(
     Case { limit, configure_app, configure_proxy: |_| (), connections, payload: payload.into() }
 }
 
-/// The HTTP/2 client preface and SETTINGS, followed by `times` results of `frame`.
+/// Returns the HTTP/2 client preface and SETTINGS, followed by the frames from calling `frame` `times` times.
 fn http2(times: usize, frame: impl Fn(usize) -> Vec<u8>) -> Vec<u8> {
     let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0".to_vec();
     (0..times).for_each(|index| bytes.extend(frame(index)));

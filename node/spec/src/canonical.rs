@@ -14,12 +14,13 @@ impl From<serde_json::Error> for MalformedSpec {
 }
 
 impl AppSpec {
-    /// Returns the canonical form. Equal specs serialize to identical bytes.
+    /// Serializes the app spec as canonical JSON. Equal specs serialize to identical bytes.
     pub fn to_json(&self) -> Vec<u8> {
         serde_json::to_vec(self).expect("string keys and plain values always serialize to JSON")
     }
 
-    /// Parses the canonical form. This checks only structure and types; `validate` does the semantic checks.
+    /// Parses an app spec from canonical JSON. This checks only structure and types; `validate` does the semantic
+    /// checks.
     pub fn from_json(bytes: &[u8]) -> Result<Self, MalformedSpec> {
         let mut spec = serde_json::from_slice(bytes)?;
         normalize::apply_listener_defaults(&mut spec);

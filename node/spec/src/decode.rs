@@ -67,7 +67,7 @@ pub(crate) struct DecodeError {
     pub(crate) span: Option<Range<usize>>,
     /// Whether the offending value was marked as skipped, so that the rest can still be deserialized.
     is_skipped: bool,
-    /// Whether the error is a consequence of one that was already reported.
+    /// Whether this deserialization error is a consequence of one that was already reported.
     is_cascading: bool,
 }
 
@@ -119,7 +119,8 @@ pub(crate) fn decode<'de, T: Deserialize<'de>>(document: &'de Node) -> Result<T,
     }
 }
 
-/// A deserializer for one node. `table` is the key of the node; list items inherit the key of their list.
+/// A deserializer for one node of a parsed spec document. `table` is the key of the node; list items inherit the key of
+/// their list.
 #[derive(Clone, Copy)]
 struct NodeDeserializer<'de> {
     node: &'de Node,
@@ -344,7 +345,7 @@ impl<'de> Deserializer<'de> for NodeDeserializer<'de> {
 /// Where the keys of a table come from.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum KeySource {
-    /// The keys are the fields of a type.
+    /// The table's keys are the field names of a struct.
     Fields,
     /// The keys are user-defined, such as the names of labels, pools or headers.
     UserDefined,
@@ -381,7 +382,8 @@ impl<'de> TableAccess<'de> {
         })
     }
 
-    /// Records that later passes can skip the entries before `index`.
+    /// Records that later deserialization passes, which collect further errors, can skip the table entries before
+    /// `index`.
     fn save_progress(&self) {
         if self.parent.has_errors && self.entries.len() > MAX_STRUCT_FIELDS {
             self.parent.node.decoded_prefix.set(self.index);

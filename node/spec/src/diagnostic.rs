@@ -12,7 +12,7 @@ use crate::{
 /// An error in a file, with its source location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Diagnostic {
-    /// Code of the form `E01xx`; see [`explain`].
+    /// The diagnostic's error code, of the form `E01xx`; see [`explain`].
     pub code: &'static str,
     pub message: String,
     pub help: Option<String>,
@@ -75,12 +75,13 @@ const EXPLANATIONS: [(&str, &str); 12] = [
     (TOO_LARGE, "The spec exceeds a size limit, such as 1 MiB in total or 10,000 targets."),
 ];
 
-/// Explains a code in a sentence or two; `None` if there is no such code.
+/// Explains a diagnostic's error code in a sentence or two; `None` if there is no such code.
 pub fn explain(code: &str) -> Option<&'static str> {
     EXPLANATIONS.iter().find(|(known, _)| *known == code).map(|(_, text)| *text)
 }
 
-/// Sorts the findings by position and adds their line and column, in a single pass over the text.
+/// Sorts the errors by source position and turns them into diagnostics with line and column, in a single pass over the
+/// text.
 pub(crate) fn to_diagnostics(text: &str, mut findings: Vec<Finding>) -> Vec<Diagnostic> {
     findings.sort_by_key(|finding| finding.span.start);
     let (mut at, mut line, mut column) = (0, 1, 1);

@@ -23,7 +23,8 @@ impl Listen {
         }
     }
 
-    /// Returns `https:8443`, or `tcp:127.0.0.1:9000` if the port does not listen on every address.
+    /// Formats the listen port briefly, such as `https:8443`, or `tcp:127.0.0.1:9000` if the port does not listen on
+    /// every address.
     pub fn short(&self) -> String {
         let (scheme, port) = (self.scheme(), self.port);
         match self.address == Self::default().address {

@@ -80,7 +80,8 @@ pub(crate) enum Value {
     Integer(i64),
     Float(f64),
     Text(String),
-    /// An unquoted YAML scalar. Its type depends on the field, so that `NO` can be a country.
+    /// An unquoted YAML scalar. Its type depends on the field, so that `NO` can be a country code rather than the
+    /// boolean false.
     Plain(String),
     /// A TOML date or time; no field of a spec takes one.
     Date,
@@ -192,7 +193,8 @@ impl Node {
     }
 }
 
-/// Maps an alias, such as a key of fproxy's JSON format, to the name of its field.
+/// Maps an alternative key name, such as one accepted for compatibility with the JSON format of fproxy, to the name of
+/// its spec field.
 fn resolve_alias(key: &str) -> &str {
     match key {
         "Apps" => "app",
@@ -223,7 +225,7 @@ pub(crate) fn resolve_plain(text: &str) -> Value {
     }
 }
 
-/// Whether a number has zeros before its other digits.
+/// Whether the text of a number has leading zeros.
 pub(crate) fn has_leading_zero(text: &str) -> bool {
     matches!(text.trim_start_matches(['+', '-']).as_bytes(), [b'0', b'0'..=b'9', ..])
 }

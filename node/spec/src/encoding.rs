@@ -79,7 +79,7 @@ fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, Diagno
     }
 }
 
-/// Creates the diagnostic. `before` is the text up to the error.
+/// Creates the diagnostic for a text encoding error. `before` is the text up to the error.
 fn encoding_error(before: &str, message: &str, help: &str) -> Diagnostic {
     let line = before.rsplit('\n').next().unwrap_or_default();
     Diagnostic {

@@ -59,14 +59,14 @@ pub struct Specs {
     pub apps: Vec<AppSpec>,
     /// The ACME settings of the region; `None` if no file has an `[acme]` table.
     pub acme: Option<Acme>,
-    /// The modules of filters that were read from files.
+    /// The WebAssembly filter modules that were read from files.
     pub modules: Modules,
 }
 
 /// The contents of a file, or the reason why it could not be read.
 pub type FileRead = Result<Vec<u8>, String>;
 
-/// Modules by their digests.
+/// WebAssembly filter modules, keyed by digest.
 pub type Modules = BTreeMap<ModuleDigest, Arc<[u8]>>;
 
 /// Parses the apps of one source text. If it has syntax errors, only those are reported. Otherwise, if values have the
@@ -282,7 +282,7 @@ impl Shape {
     }
 }
 
-/// Checks the version first, because a later one may have fields that are unknown here.
+/// Checks the format version of a spec file. This is done first, because a later version may have unknown fields.
 fn check_version(document: &Node) -> Result<(), Vec<Finding>> {
     let Some(node) = document.get("version") else { return Ok(()) };
     let version = match &node.value {
@@ -302,7 +302,7 @@ fn check_version(document: &Node) -> Result<(), Vec<Finding>> {
     }
 }
 
-/// A conflict between an app and an earlier one.
+/// A conflict between two apps that are applied together, such as over a port or host name.
 struct AppConflict {
     first: usize,
     second: usize,
@@ -311,7 +311,7 @@ struct AppConflict {
 
 /// The use of one port by apps that are applied together.
 struct PortClaims<'a> {
-    /// Index of the first app that has the port.
+    /// Index of the first app that listens on the port.
     first: usize,
     settings: &'a Listen,
     /// Index of the app that owns each host name on the port.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::{AppSpec, Listen, Placement, Protocol, Tls};
 
-/// The claim of the default app on a port: all host names that no other app claims.
+/// The wildcard host of a port's default app, which serves all host names that no other app on the port serves.
 pub const ANY_HOST: &str = "*";
 
 /// Name of the pool that `targets` defines. It receives all traffic that matches no route.

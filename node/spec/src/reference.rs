@@ -25,7 +25,8 @@ mod tests {
         acme: Acme,
     }
 
-    /// Returns all lines with the optional fields uncommented. Prose stays a comment.
+    /// Returns the lines of the reference spec with its optional fields uncommented. Explanatory text stays commented
+    /// out.
     fn uncommented_lines() -> Vec<&'static str> {
         let uncomment = |line: &'static str| match line.strip_prefix('#') {
             Some(field) if !field.is_empty() && !field.starts_with(' ') => field,
@@ -44,7 +45,7 @@ mod tests {
         Ok(file)
     }
 
-    /// Returns `app.check` for `[app.check]`.
+    /// Returns the table name in a TOML header line: `app.check` for `[app.check]`.
     fn header(line: &str) -> Option<&str> {
         let table = line.strip_prefix('[')?;
         Some(table.trim_start_matches('[').split(']').next().unwrap())
@@ -127,7 +128,8 @@ mod tests {
         }
     }
 
-    /// Checks that the parser and the validator accept each value, ignoring conflicts between them.
+    /// Asserts that the spec parser and validator accept each value in the given TOML lines, ignoring conflicts between
+    /// the values.
     #[track_caller]
     fn assert_accepted(lines: &[&str], what: &str) {
         let file = read(lines).unwrap_or_else(|errors| panic!("{what}: {errors:?}"));

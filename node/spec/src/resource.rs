@@ -16,7 +16,7 @@ mod settings;
 
 pub(crate) const SECRET_PREFIX: &str = "secret:";
 
-/// A resource, with the field of the spec that names it.
+/// A resource that an app uses, such as a port or certificate, with the spec field that refers to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reference<'a> {
     pub field: &'static str,
@@ -26,15 +26,15 @@ pub struct Reference<'a> {
 /// A resource of the fleet, its nodes or their network that an app uses.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Resource<'a> {
-    /// A fixed port. Ports that the fleet chooses are not listed.
+    /// A fixed listener port that an app uses. Ports that the fleet assigns are not listed as resources.
     Port(u16),
     /// A host name or wildcard, in lower case.
     Host(String),
-    /// All hosts on this fixed port that no other app names.
+    /// The default host of a fixed port: all host names that no other app on the port serves.
     DefaultHost(u16),
     /// Any certificate of the fleet or the node, selected by the client's SNI.
     AnyCertificate,
-    /// The certificates of the fleet or the node that cover these hosts, with any other certificate as the fallback.
+    /// The fleet or node certificates that cover the given host names, with any other certificate as the fallback.
     CertificateOfHosts(Vec<String>),
     /// A certificate of the fleet, or else of the node's certificate directory.
     Certificate(&'a str, Usage),
@@ -45,25 +45,25 @@ pub enum Resource<'a> {
     /// The IP address or DNS name of a server that nodes connect to.
     Address(&'a str),
     UnixSocket(&'a str),
-    /// The containers that have all of these labels.
+    /// The containers that are selected as targets by having all of the given labels.
     Containers(Vec<&'a str>),
     /// A program in the node's directory of probe commands.
     Command(&'a str),
     /// A log file or syslog server, as written in the spec.
     LogOutput(String),
     Module(ModuleDigest),
-    /// A layer, signer or source of targets that is compiled into the nodes.
+    /// An extension that is compiled into the nodes: a middleware layer, request signer or target discovery source.
     Extension(&'a str),
-    /// The nodes that have all of these labels.
+    /// The nodes that have all of the labels that an app's placement requires.
     Nodes(&'a BTreeMap<String, String>),
 }
 
 /// What an app does with a certificate, secret or file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Usage {
-    /// The app verifies peers with it: a CA bundle or a CRL.
+    /// The app uses the file or secret as a CA bundle or CRL to verify peers.
     TrustAnchor,
-    /// The app verifies passwords or tokens with it.
+    /// The app uses the file or secret to verify passwords or tokens.
     Credentials,
     /// The app presents the certificate to clients of the hosts that the listener names.
     ServeHosts,
@@ -71,7 +71,7 @@ pub enum Usage {
     ServeAnyHost,
     /// The app presents the certificate to targets, as a client certificate.
     ClientIdentity,
-    /// The app sends its content to clients or targets, or matches requests against it.
+    /// The app sends the content of the file or secret to clients or targets, or matches requests against that content.
     Content,
 }
 
@@ -439,7 +439,7 @@ impl<'a> Collector<'a> {
         }
     }
 
-    /// Adds a path or a secret.
+    /// Adds a file path or secret to the list of resources that a spec refers to.
     fn file(&mut self, field: &'static str, path: &'a str, usage: Usage) {
         let secret = path.strip_prefix(SECRET_PREFIX);
         self.add(field, secret.map_or(Resource::File(path, usage), |name| Resource::Secret(name, usage)));

@@ -19,8 +19,8 @@ use crate::{
     wasm,
 };
 
-/// Implements writing `$type` as a table. The fields before the `;` are always written, those after it only if they
-/// differ from the default. Every field must be listed: a forgotten one does not compile.
+/// Implements serialization of `$type` as a table. The fields before the `;` are always written, those after it only if
+/// they differ from the default. Omitting a field from the list is a compile error.
 macro_rules! table {
     ($type:ident { $($always:ident),* ; $($field:ident $([$key:literal])? $(: $wrap:ident)?),* $(,)? } $this:ident => $default:expr) => {
         impl $type {

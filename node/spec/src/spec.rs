@@ -41,7 +41,8 @@ pub use targets::*;
 pub use trace::*;
 pub use upstream::*;
 
-/// The spec of one app. The capitalised aliases are the keys of fproxy's own JSON.
+/// The spec of one app. The capitalised field aliases accept the JSON config keys of fproxy, a TCP proxy whose
+/// configuration can be imported.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AppSpec {
@@ -95,7 +96,7 @@ pub struct AppSpec {
     pub timeouts: Timeouts,
     #[serde(default)]
     pub limits: Limits,
-    /// Connections to targets.
+    /// Settings for upstream connections to the app's targets.
     #[serde(default)]
     pub upstream: UpstreamOptions,
     /// Routes for HTTP requests, or for SNI names if all ports are TCP. The first match wins.
@@ -110,7 +111,7 @@ pub struct AppSpec {
     /// Header changes that apply to all responses.
     #[serde(default)]
     pub response_headers: ResponseHeaders,
-    /// Access control.
+    /// Access control for the app, by client address and request credentials.
     #[serde(default)]
     pub access: Access,
     /// Compression of responses; `None` = off.
@@ -119,7 +120,7 @@ pub struct AppSpec {
     /// Custom error pages.
     #[serde(default)]
     pub error_page: Vec<ErrorPage>,
-    /// Filters that requests and responses pass through, in order, before the layers.
+    /// WebAssembly filters that requests and responses pass through, in order, before the middleware in `layers`.
     #[serde(default)]
     pub filter: Vec<Filter>,
     /// Access log; `None` = off.
@@ -130,8 +131,8 @@ pub struct AppSpec {
     pub trace: Option<Trace>,
     #[serde(default)]
     pub metrics: Metrics,
-    /// Names of layers that requests and responses pass through, the outermost first. The program that embeds the proxy
-    /// registers them.
+    /// Names of middleware layers that requests and responses pass through, outermost first. The program that embeds
+    /// the proxy registers them.
     #[serde(default)]
     pub layers: Vec<String>,
     /// Which nodes run the app.
@@ -147,7 +148,8 @@ pub struct AppSpec {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Compression {
-    /// gzip compression level, from 1 (fast) to 9 (small). The other codings use the level that takes about as long.
+    /// gzip compression level, from 1 (fastest) to 9 (smallest output). Other content codings use the level that takes
+    /// about the same time.
     pub level: u32,
     /// Content codings, in order of preference. The order breaks ties between codings that a client accepts with equal
     /// weight.

@@ -40,14 +40,14 @@ pub struct Violation {
     pub help: Option<String>,
 }
 
-/// Largest number of layers. Every request and response passes through all of them.
+/// Maximum number of middleware layers per app. Every request and response passes through all of them.
 const MAX_LAYERS: usize = 20;
 /// Largest number of media types to compress. The type of every response is compared with each.
 const MAX_TYPES: usize = 50;
 /// Largest number of connections to open in advance, per target and worker. Targets must keep them open even while they
 /// are idle.
 const MAX_WARM: u32 = 1_000;
-/// Largest number of replicas, which is more than the nodes of a region.
+/// Maximum number of replicas of an app. The limit exceeds the number of nodes in a region.
 const MAX_REPLICAS: u32 = 10_000;
 /// Largest spec, in bytes. Raft log entries and snapshots are designed for this size.
 const MAX_SPEC_BYTES: usize = 1 << 20;
@@ -57,7 +57,7 @@ const MAX_DURATION: Duration = Duration::from_secs(30 * 24 * 3600);
 const MIN_DURATION: Duration = Duration::from_millis(1);
 /// Longest connect timeout. Without a limit, a connection attempt could hold its session forever.
 const MAX_CONNECT: Duration = Duration::from_secs(300);
-/// Largest weight. Weights are compared and summed, and larger values add no useful precision.
+/// Maximum load balancing weight. Weights are compared and summed, and larger values add no useful precision.
 const MAX_WEIGHT: u32 = 65_535;
 /// Smallest and largest limit for a request head, in bytes. The HTTP/1 parser needs space for a request line and some
 /// headers.

@@ -5,20 +5,21 @@ use std::{fmt, str::FromStr};
 
 use sha2::{Digest as _, Sha256};
 
-/// Maximum size of a module, in bytes. Every node stores and compiles it.
+/// Maximum size of a WebAssembly module, in bytes. Every node stores and compiles it.
 pub const MODULE_BYTES_MAX: usize = 16 << 20;
 
 /// Maximum size of one chunk of a module upload, in bytes. Raft heartbeats wait behind the log entry that is being
 /// written and the message that is in flight, so both must be small.
 pub const MODULE_PART_BYTES_MAX: usize = 128 << 10;
 
-/// The prefix that distinguishes a digest from a file name.
+/// The prefix that distinguishes the digest of a WebAssembly module from a file name.
 pub(crate) const DIGEST_PREFIX: &str = "sha256:";
 const MAGIC: &[u8] = b"\0asm";
-/// Version 1 of the binary format. Components have a different value here.
+/// The version field of a WebAssembly binary module (version 1). WebAssembly components have a different value in this
+/// field.
 const VERSION: &[u8] = &[1, 0, 0, 0];
 
-/// SHA-256 of a module. Written as `sha256:` with 64 hexadecimal digits.
+/// SHA-256 digest of a WebAssembly module, written as `sha256:` and 64 hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ModuleDigest(pub [u8; 32]);
 
@@ -91,7 +92,8 @@ pub fn check_module(bytes: &[u8]) -> Result<(), String> {
     }
 }
 
-/// Whether the sections exactly fill the rest of the file. Each begins with an id byte and the length of its content.
+/// Whether the sections of a WebAssembly module exactly fill the rest of the file. Each section begins with an id byte
+/// and the length of its content.
 fn sections_are_complete(mut sections: &[u8]) -> bool {
     while let [_kind, rest @ ..] = sections {
         let Some((length, rest)) = read_leb128(rest) else { return false };
@@ -117,7 +119,7 @@ fn read_leb128(bytes: &[u8]) -> Option<(usize, &[u8])> {
 mod tests {
     use super::*;
 
-    /// Returns the smallest valid module, and one with an empty type section and a 200-byte custom section.
+    /// Returns the smallest valid WebAssembly module, and one with an empty type section and a 200-byte custom section.
     fn modules() -> [Vec<u8>; 2] {
         let small = [MAGIC, VERSION].concat();
         let large = [&small[..], &[1, 1, 0], &[0, 0xc8, 1], &[3; 200]].concat();

@@ -679,7 +679,7 @@ fn spec() -> impl Strategy<Value = AppSpec> {
     })
 }
 
-/// A valid spec. It keeps the arbitrary parts that are valid for any value, and uses simple values for the others.
+/// Generates a valid spec for property tests: random values where any value is valid, and simple values elsewhere.
 fn valid_spec() -> impl Strategy<Value = AppSpec> {
     let listen = collection::btree_set(1_u16.., 1..4);
     let targets = collection::vec(("[a-z][a-z0-9]{0,9}", 1_u16.., 1_u32..=65_535), 1..4);

@@ -17,19 +17,20 @@ use tracing::{info, warn};
 use super::translate::{self, NodeSettings};
 use crate::{certificates::challenge, security::DecryptedSecrets};
 
-/// Reserved app names under which the challenge ports are registered with the proxy. There is one for each challenge
-/// type, so that failing to bind one port does not keep the other closed.
+/// Reserved app names under which the ACME challenge ports are registered with the proxy. There is one per challenge
+/// type, so that a failure to bind one port does not keep the other closed.
 const HTTP_APP: &str = "@acme";
 const TLS_APP: &str = "@acme-tls";
-/// A host name that no client requests, so that apps can share the port with any other host names.
+/// Placeholder host name for the ACME challenge listeners. No client requests it, so apps can share the port with any
+/// other host names.
 const HOST: &str = "acme.invalid";
 
 type CertificateAndKey = (CertificateDer<'static>, PrivateKeyDer<'static>);
 
-/// The challenge responses and challenge ports of this node.
+/// The ACME challenge responses that this node serves, and the ports that it serves them on.
 #[derive(Default)]
 pub(super) struct ChallengeResponder {
-    /// The orders that the responses are for.
+    /// The ACME orders whose challenge responses this node serves.
     orders: OrdMap<String, Arc<Order>>,
     /// Certificates for `tls-alpn-01`, by key authorization.
     certificates: BTreeMap<String, CertificateAndKey>,
@@ -37,12 +38,13 @@ pub(super) struct ChallengeResponder {
     tls: ChallengePorts,
 }
 
-/// The ports that are open only for challenges of one type.
+/// The ports that are open only to serve ACME challenges of one type.
 #[derive(Default)]
 struct ChallengePorts {
-    /// `None` before the first update: an earlier agent may have left ports open on the proxy.
+    /// The open ACME challenge listeners. `None` before the first update, when a previous agent may have left ports
+    /// open on the proxy.
     open: Option<Vec<Listen>>,
-    /// The last error that was logged.
+    /// The last logged error from opening the ACME challenge ports.
     error: String,
 }
 
@@ -114,7 +116,8 @@ impl ChallengeResponder {
     }
 }
 
-/// Opens exactly these ports under `name`. A port that an app takes over stays open without a gap.
+/// Opens exactly the given ACME challenge ports, under the reserved app name `name`. A port that an app takes over
+/// stays open without interruption.
 async fn open_ports(
     name: &str,
     kind: ChallengeKind,
@@ -149,7 +152,7 @@ async fn open_ports(
     Ok(())
 }
 
-/// TLS settings for a port that serves only challenges.
+/// Returns self-signed TLS settings for a port that serves only ACME challenges.
 fn self_signed_tls(secrets: &DecryptedSecrets) -> anyhow::Result<proxy::TlsConfig> {
     let key = KeyPair::generate()?;
     let certificate = CertificateParams::new([HOST.to_owned()])?.self_signed(&key)?;

@@ -36,7 +36,7 @@ use super::GenerationKey;
 const FILE_NAME: &str = "trials";
 /// File with the boot id, which is random and new whenever the kernel starts (random(4)).
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
-/// Prefix of the journal line that holds the boot id. Older versions skip this line.
+/// Prefix of the crash journal line that holds the kernel's boot id. Older versions skip this line.
 const BOOT_PREFIX: &str = "boot ";
 /// Backoff before a generation is retried after its second crash; doubles with each further crash.
 const BACKOFF_MIN: Duration = Duration::from_secs(10);
@@ -64,29 +64,32 @@ pub(crate) struct CrashJournal {
     /// The open journal file; `None` if nothing is persisted, for example in tests or if the file cannot be written.
     writer: Option<JournalWriter>,
     activations: BTreeMap<GenerationKey, Activation>,
-    /// Generations that had crashes when the journal was read. No others can be added while this process runs.
+    /// Generations that had crashed the node when the crash journal was read at start-up. The list cannot grow while
+    /// this process runs.
     crashed: Vec<GenerationKey>,
 }
 
 #[derive(Debug)]
 struct JournalWriter {
     file: File,
-    /// Tasks that sync the file in the background, so that serving traffic never waits for the disk.
+    /// Tasks that sync the crash journal to disk in the background, so that serving traffic never waits for the disk.
     syncing: JoinSet<()>,
 }
 
-/// One line of the journal about a generation.
+/// One line of the crash journal, which records an event in the activation of a generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum JournalRecord {
     /// `activating`: the node is about to prepare the generation.
     Activating,
-    /// `survived`: the generation finished its bake.
+    /// The crash journal record `survived`: the generation served for `rollout.min_healthy` without crashing the node.
     Survived,
     /// `stopped`: the node shut down cleanly while the generation was activating.
     Stopped,
-    /// `crashed n`: the number of crashes, as counted when the file was rewritten.
+    /// The crash journal record `crashed n`: how many times the generation had crashed the node when the journal was
+    /// last compacted.
     Crashed(u32),
-    /// `spared`: the host rebooted while the generation was activating.
+    /// The crash journal record `spared`: the host rebooted while the generation was activating, which does not count
+    /// as a crash.
     Rebooted,
 }
 
@@ -98,7 +101,7 @@ impl CrashJournal {
         Self::open_with_boot_id(boot.trim(), directory)
     }
 
-    /// Opens the journal with `boot` as the current boot id, which is empty if it is unknown.
+    /// Opens the crash journal with `boot` as the kernel's current boot id, which is empty if it is unknown.
     fn open_with_boot_id(boot: &str, directory: &Path) -> Self {
         let path = directory.join(FILE_NAME);
         let text = fs::read_to_string(&path).unwrap_or_else(|error| {
@@ -125,8 +128,8 @@ impl CrashJournal {
         Self { writer, activations, crashed }
     }
 
-    /// Marks generations as activating, unless this node has already survived them. Once this returns, a process crash
-    /// is detected at the next start.
+    /// Records in the crash journal that generations are activating, except those that have already run on this node
+    /// without a crash. Once this returns, a process crash is detected at the next start.
     pub(crate) fn record_activating<'a>(
         &mut self,
         keys: impl IntoIterator<Item = &'a GenerationKey>,
@@ -178,7 +181,7 @@ impl CrashJournal {
             .map(|(key, activation)| (key, activation.crashes))
     }
 
-    /// Removes the generations of these apps that are no longer assigned to this node.
+    /// Removes the crash journal entries for generations of the given apps that are no longer assigned to this node.
     pub(crate) fn retain_assigned(
         &mut self,
         apps: &BTreeSet<AppName>,
@@ -415,8 +418,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_host_reboot_counts_as_a_crash_only_the_second_time_in_a_row() {
-        /// Crashes during an activation under each boot id in turn. `crashes` lists the expected generations and crash
-        /// counts at the last boot.
+        /// Simulates a crash during a generation's activation under each boot id in turn. `crashes` lists the expected
+        /// generations and crash counts at the last boot.
         fn check(boots: &[&str], crashes: &[(u64, u32)]) {
             let directory = tempfile::tempdir().unwrap();
             let mut crashed = Vec::new();

@@ -20,11 +20,11 @@ mod engine;
 use endpoints::{ContainerDetails, Query, endpoint};
 use engine::{Engine, EventStream};
 
-/// How often the containers are listed again when the engine sends no events.
+/// How often containers are polled when the Docker engine sends no events.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Delay before reconnecting to the engine after a failure.
+/// Delay before reconnecting to the Docker engine after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// How long to wait for further events after one, because containers often start and stop together.
+/// Debounce delay after a Docker event, because containers often start and stop together.
 const DEBOUNCE: Duration = Duration::from_millis(100);
 /// Default Unix socket paths of Docker and Podman.
 const DEFAULT_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/podman/podman.sock"];
@@ -64,7 +64,7 @@ async fn watch_containers(query: Query, endpoints: Endpoints) {
     }
 }
 
-/// Waits for an event or for the poll interval. Returns false if the event stream has ended.
+/// Waits for a Docker event or for the poll interval to elapse. Returns false if the event stream has ended.
 async fn wait_for_change(events: &mut EventStream) -> bool {
     tokio::select! {
         is_open = events.wait_for_event() => is_open,

@@ -15,7 +15,8 @@ pub(super) enum DrainMode {
     Off,
     /// Connections are closed after their next response, staggered over `spread`.
     Graceful { spread: Duration },
-    /// Remaining connections are closed immediately. `since` distinguishes one drain from the next.
+    /// The drain mode in which remaining connections are closed immediately. The timestamp `since` distinguishes one
+    /// drain from the next.
     ForceClose { since: Timestamp },
 }
 

@@ -16,8 +16,8 @@ use crate::{agent::RunningState, raft::replica::Replica};
 
 /// Minimum time between two writes of the last known good state.
 const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(250);
-/// The pause after a write is at least this many times as long as the write took, so that thousands of apps that change
-/// all the time do not keep the disk busy.
+/// Minimum ratio of the pause after writing the last known good state to the duration of that write, so that thousands
+/// of frequently changing apps do not keep the disk busy.
 const WRITE_INTERVAL_FACTOR: u32 = 20;
 
 /// The desired state of this node, and what is running on it. Cheap to clone.
@@ -33,7 +33,7 @@ impl ServingState {
         self.running.borrow().applied > 0
     }
 
-    /// Publishes the replica's applied state as the desired state.
+    /// Publishes the fleet state that the local Raft replica has applied as this node's desired state.
     pub(crate) async fn publish_applied(self, replica: Arc<Replica>) -> anyhow::Result<()> {
         let mut fleet = replica.fleet.clone();
         loop {
@@ -53,7 +53,8 @@ impl ServingState {
     }
 }
 
-/// Whether the state that the node `identity` has applied replaces the state that is being served. Performs no I/O.
+/// Whether the fleet state applied from the Raft log is recent enough to replace the last known good state that the
+/// node is serving. Performs no I/O.
 fn supersedes(served: &LastKnownGood, identity: &Identity, applied: &Fleet) -> bool {
     // The log is replayed entry by entry. After a change of node id, its indexes may belong to a different history, so
     // it counts as current from the entry that admitted the node.
@@ -118,7 +119,8 @@ pub(crate) async fn persist(
     }
 }
 
-/// Whether the state differs in more than its index and time. Most log entries do not affect this node.
+/// Whether the last known good state differs from the copy on disk in more than its log index and timestamp. Most Raft
+/// log entries do not affect this node.
 fn has_changed(written: &LastKnownGood, current: &LastKnownGood) -> bool {
     let Fleet { index, time, .. } = *written.fleet;
     let normalized = Fleet { index, time, ..Fleet::clone(&current.fleet) };

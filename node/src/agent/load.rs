@@ -23,7 +23,7 @@ const BASELINE_PERIOD: Duration = Duration::from_secs(10);
 const STEADY_PERIOD: Duration = Duration::from_secs(2);
 
 pub(crate) struct LoadMeter {
-    /// When the current window started.
+    /// When the current load measurement window started.
     window_start: Instant,
     /// Each app's total number of started sessions at the start of the current window.
     started: BTreeMap<AppName, u64>,
@@ -33,11 +33,11 @@ pub(crate) struct LoadMeter {
     cpu_percent: u32,
     total_started: u64,
     quiet_since: Instant,
-    /// Earlier windows, newest first.
+    /// Earlier load measurement windows, newest first.
     history: VecDeque<PastWindow>,
 }
 
-/// A finished window, with the number of sessions that each app started in it. Idle apps are omitted.
+/// A completed load measurement window, with the number of sessions that each app started in it. Idle apps are omitted.
 struct PastWindow {
     duration: Duration,
     started: BTreeMap<AppName, u64>,
@@ -88,7 +88,7 @@ impl LoadMeter {
         }
     }
 
-    /// Closes the current window if it is long enough, and starts a new one.
+    /// Ends the current load measurement window if it is long enough, and starts a new one.
     fn advance_window(&mut self, now: Instant, started: BTreeMap<AppName, u64>) {
         let window = now.duration_since(self.window_start);
         if window < WINDOW {

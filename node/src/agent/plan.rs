@@ -130,10 +130,9 @@ pub(crate) fn plan(
 }
 
 /// Returns the generation that should serve the app on this node, if any of its ports is not being served. `running`
-/// contains the generations of the app.
-///
-/// An app that is only being prepared is not expected to serve yet, unless it `was_unserved`: the leader may restart
-/// its assignment, which does not open any port.
+/// contains the generations of the app.  An app that is only being prepared is not expected to serve yet, unless it was
+/// already reported as not served (`was_unserved`): the leader may restart its assignment, which does not open any
+/// port.
 pub(crate) fn unserved<'a>(
     assigned: &Assignments,
     app: &AppName,
@@ -167,12 +166,13 @@ pub(crate) struct ReportInputs<'a> {
     pub(crate) app: Option<&'a App>,
 }
 
-/// Digests of a compiled generation: of its source and of the result.
+/// The digests of a generation's spec and of the proxy configuration that was compiled from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CompiledDigests {
     /// Digest of the spec.
     pub(crate) spec: [u8; 32],
-    /// Digest of the compiled configuration, which the proxy reports as long as it serves exactly that.
+    /// Digest of a generation's compiled configuration. The proxy reports the same digest as long as it serves that
+    /// configuration unchanged.
     pub(crate) proxy: [u8; 32],
 }
 
@@ -394,7 +394,8 @@ mod tests {
         check(&[(Serve, 80), (Serve, 81)], &[(Phase::Serving, 80)], false, Some(2));
     }
 
-    /// Runs the plan to completion for the app `web`, and compares the executed actions, as text, with `expected`.
+    /// Runs the agent's reconciliation plan to completion for the app `web`, and compares the executed actions, as
+    /// text, with `expected`.
     fn check(assigned: &[(u64, Desired)], running: &[(u64, Phase)], expected: &[&str]) {
         let assigned: Assignments = assigned
             .iter()
@@ -453,7 +454,8 @@ mod tests {
         }
     }
 
-    /// Moves the app's serving generations back to `Prepared`, where they stay warm.
+    /// Moves the app's serving generations back to the `Prepared` phase, in which they stay loaded but receive no new
+    /// traffic.
     fn demote_serving(app: &AppName, running: &mut BTreeMap<GenerationKey, GenerationPhase>) {
         for (_, current) in
             running.iter_mut().filter(|(other, current)| other.0 == *app && current.0 == Phase::Serving)
@@ -520,7 +522,8 @@ mod tests {
         check(&[], &[(7, Serving)], &["remove 7 cut 30s"]);
     }
 
-    /// If the proxy fails to prepare generation 8, the rest of the plan fails too, so the plan must not touch generation 7.
+    /// Tests that the serving generation (7) is kept until its successor (8) serves: if the proxy fails to prepare the
+    /// successor, the remaining actions fail too.
     #[test]
     fn a_serving_generation_is_kept_until_its_successor_serves() {
         let assign = |generation, desired| {

@@ -125,7 +125,7 @@ impl AckedReport {
     }
 }
 
-/// Tracks the rollouts in which the old and the new generation are compared.
+/// Tracks the rollouts in which this node compares the traffic statistics of the old and the new generation.
 #[derive(Default)]
 struct RolloutComparisons {
     fleet: Arc<Fleet>,
@@ -165,7 +165,8 @@ impl RolloutComparisons {
         }
     }
 
-    /// Updates and returns each app's load on this node from before its new generation received its current share.
+    /// Updates and returns each app's baseline: its load on this node before its new generation received its current
+    /// share of the traffic.
     fn update_baselines(
         &mut self,
         me: NodeId,

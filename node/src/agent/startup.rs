@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_spec::AppName;
 
-/// The ports that several apps share, each with the last of those apps in name order.
+/// The ports that several apps share, each mapped to the app whose name sorts last. Such a port stays closed at
+/// start-up until that app has been reconciled.
 #[derive(Default)]
 pub(super) struct SharedPorts(BTreeMap<u16, AppName>);
 
@@ -25,7 +26,8 @@ impl SharedPorts {
         Self(shared.filter_map(|(port, mut apps)| Some((port, apps.pop_last()?.clone()))).collect())
     }
 
-    /// Releases the ports whose apps are no longer `pending`, whether those apps are serving or were rejected.
+    /// Allows a shared port to open once none of its apps is `pending` reconciliation, whether they are serving or were
+    /// rejected.
     pub(super) fn release(&mut self, pending: &BTreeSet<AppName>) {
         self.0.retain(|_, last| pending.contains(last));
     }

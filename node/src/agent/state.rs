@@ -31,9 +31,10 @@ pub(super) struct GenerationRecord {
 pub(super) struct RuntimeInfo {
     /// Digests of the generation's spec and of its compiled configuration.
     pub(super) compiled: Option<CompiledDigests>,
-    /// When the generation's bake ends and it counts as survived; `None` if it is not baking.
+    /// When the generation will have served long enough without a crash to be considered stable; `None` if it is not in
+    /// that observation period.
     pub(super) bake_end: Option<Instant>,
-    /// Number of times that drift of the generation was repaired.
+    /// Number of times that the agent repaired configuration drift in the generation.
     pub(super) repairs: u64,
 }
 
@@ -84,7 +85,7 @@ impl GenerationRecords {
         self.0.iter_mut()
     }
 
-    /// Returns when the next bake ends.
+    /// Returns the earliest time at which a new generation's crash observation period ends.
     pub(super) fn next_bake_end(&self) -> Option<Instant> {
         self.0.values().filter_map(|record| record.runtime.bake_end).min()
     }

@@ -61,7 +61,10 @@ impl Node {
         // The port was free a moment ago; SO_REUSEADDR lets the proxy bind it.
         let listen = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
         let published = watch::Sender::new(desired_state(Fleet::default()));
-        let file = format!("name = 'n1'\ndata_dir = '/nowhere'\n[traffic]\naddress = '{}'", listen.ip());
+        let file = format!(
+            "name = 'n1'\ndata_dir = '/nowhere'\n[cluster]\nlisten = '127.0.0.1:7400'\n[traffic]\naddress = '{}'",
+            listen.ip()
+        );
         let config = toml::from_str::<ConfigFile>(&file).unwrap().resolve().unwrap();
         let secrets =
             DecryptedSecrets::new(Arc::default(), format!("secret:{}", rand::random::<u64>()).into());
@@ -88,7 +91,7 @@ impl Node {
         self.published.send_replace(desired_state(self.fleet.clone()));
     }
 
-    /// Applies a spec with these `tables`, and returns the key of its generation.
+    /// Applies an app spec with the extra settings in `tables`, and returns the key of its generation.
     fn app(&mut self, origin: &Origin, tables: &str) -> GenerationKey {
         let spec = format!(
             r#"{{"name":"web","listen":["http:{}"],"targets":["{}"],"check":"tcp"{tables}}}"#,

@@ -58,8 +58,8 @@ impl NodeSettings {
     }
 }
 
-/// Translates a spec. `ports` has the allocated port of each entry of `spec.listen`, in order; `code` has the
-/// WebAssembly modules of the app's filters.
+/// Translates an app spec into the proxy's configuration. `ports` has the allocated port of each entry of
+/// `spec.listen`, in order; `code` has the WebAssembly modules of the app's filters.
 pub(crate) fn translate(
     app: &spec::AppSpec,
     generation: GenerationId,
@@ -132,8 +132,8 @@ fn error_page(page: &spec::ErrorPage) -> proxy::ErrorPageConfig {
     }
 }
 
-/// Translates a filter. A missing module becomes an empty one, which the proxy rejects, so an app never runs without
-/// its filters.
+/// Translates a WebAssembly filter into the proxy's configuration. A missing module becomes an empty one, which the
+/// proxy rejects, so an app never runs without its filters.
 fn filter(filter: &spec::Filter, code: &FilterModules) -> proxy::FilterConfig {
     let module = filter.module().and_then(|digest| code.get(&digest)).cloned();
     proxy::FilterConfig {

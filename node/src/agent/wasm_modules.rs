@@ -13,12 +13,12 @@ use tracing::{info, warn};
 
 use crate::raft::replica::Replica;
 
-/// The zstd compression level. Higher levels take many times as long and save little on a module.
+/// The zstd compression level for WebAssembly modules. Higher levels take many times as long and save little space.
 const ZSTD_LEVEL: i32 = 3;
-/// How often the leader removes unused modules.
+/// How often the leader removes unused WebAssembly modules.
 const GC_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Decompressed filter modules by digest, as the proxy takes them.
+/// Decompressed WebAssembly filter modules by digest, in the form that the proxy loads.
 pub(crate) type FilterModules = BTreeMap<ModuleDigest, FilterModule>;
 
 pub(crate) fn compress(code: &[u8]) -> anyhow::Result<ModulePart> {
@@ -26,7 +26,8 @@ pub(crate) fn compress(code: &[u8]) -> anyhow::Result<ModulePart> {
     Ok(ModulePart { size: code.len() as u64, packed: packed.into() })
 }
 
-/// Decompresses a module and verifies its digest. Pure; takes a tenth of a second for the largest module.
+/// Decompresses a WebAssembly module and verifies its digest. Performs no I/O; takes a tenth of a second for the
+/// largest module.
 pub(crate) fn decompress(digest: ModuleDigest, module: &Module) -> Result<Bytes, String> {
     let mut code = Vec::with_capacity(usize::try_from(module.size).unwrap_or_default());
     for part in &module.parts {
@@ -40,7 +41,7 @@ pub(crate) fn decompress(digest: ModuleDigest, module: &Module) -> Result<Bytes,
     }
 }
 
-/// An agent's cache of decompressed modules. Generations that use the same module share it.
+/// The agent's cache of decompressed WebAssembly modules. Generations that use the same module share one copy.
 #[derive(Default)]
 pub(crate) struct ModuleCache(FilterModules);
 
@@ -71,7 +72,8 @@ impl ModuleCache {
     }
 }
 
-/// Removes modules that no app uses and no pending apply needs. Runs on every node, but acts only on the leader.
+/// Removes WebAssembly modules that are not needed by any app or pending `apply` request. Runs on every node, but acts
+/// only on the leader.
 pub(crate) async fn run(replica: Arc<Replica>) -> anyhow::Result<()> {
     let mut ticker = tokio::time::interval(GC_INTERVAL);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);

@@ -47,12 +47,13 @@ pub(crate) async fn serve(
 
 #[derive(Default, Deserialize)]
 pub(crate) struct ReadyQuery {
-    /// Name of an app; the node is ready only if it serves this app.
+    /// Restricts the readiness check to one app: the node is ready only if it serves the app with this name.
     pub(crate) app: Option<String>,
     /// With the value `ok`, a draining node still counts as ready. This is for balancers that reset the sessions of a
     /// target whose health check fails; all others should detect a drain as early as possible.
     pub(crate) draining: Option<String>,
-    /// If present, the response also reports the status of the leader, the disk and each app.
+    /// If this query parameter is present, the readiness response also reports the status of the leader, the disk and
+    /// each app.
     pub(crate) verbose: Option<String>,
 }
 

@@ -37,7 +37,7 @@ use crate::{
 #[derive(Clone)]
 pub(crate) struct NodeContext(Arc<dyn AsRef<Components> + Send + Sync>);
 
-/// The components that exist as long as the process.
+/// The node's components that live as long as its process.
 #[derive(Clone)]
 pub(crate) struct Components {
     pub(crate) config: Arc<Config>,
@@ -45,7 +45,7 @@ pub(crate) struct Components {
     pub(crate) credentials: Arc<Credentials>,
     pub(crate) secrets: Arc<DecryptedSecrets>,
     pub(crate) membership: MembershipHandle,
-    /// `None` until the node belongs to a cluster.
+    /// The node's control plane; `None` until the node belongs to a cluster.
     pub(crate) control_plane: watch::Receiver<Option<Arc<ControlPlane>>>,
     /// The desired and the running state of this node; `None` until the agent has started.
     pub(crate) serving: watch::Receiver<Option<ServingState>>,
@@ -56,7 +56,8 @@ pub(crate) struct Components {
     pub(crate) exporter: Exporter,
 }
 
-/// The components that exist while the node is a cluster member. They are replaced together when the store is reopened.
+/// The control plane components, which exist while the node is a cluster member. They are replaced together when the
+/// Raft store is reopened.
 pub(crate) struct ControlPlane {
     pub(crate) replica: Arc<Replica>,
     pub(crate) config: Arc<Config>,
@@ -126,8 +127,8 @@ impl NodeContext {
         }
     }
 
-    /// The applied fleet state if the node has rejoined but still serves the state of its former id, whose history may
-    /// differ.
+    /// Returns the applied fleet state if the node has rejoined the cluster under a new id but still serves the state
+    /// from its former id, whose Raft log may have diverged.
     pub(crate) fn fleet_after_rejoin(&self) -> Option<Arc<Fleet>> {
         let replica = self.membership.replica.borrow().clone()?;
         let served = self.serving.borrow().as_ref()?.desired.borrow().identity.clone();
@@ -162,7 +163,7 @@ impl NodeContext {
         generations.filter_map(stats).collect()
     }
 
-    /// Waits until the agent has applied the state that this node, or its old process, served last.
+    /// Waits until the agent has applied the fleet state that this node, or the process that it replaces, served last.
     pub(crate) async fn wait_until_caught_up(&self) -> anyhow::Result<()> {
         if !self.was_member() {
             return Ok(());

@@ -36,12 +36,12 @@ const FAILING_ORDERS_MAX: usize = 20;
 /// A problem or warning found by a diagnostic check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// Whether it causes harm now. Otherwise it is a warning.
+    /// Whether the diagnostic finding is a problem that causes harm now, rather than a warning.
     pub is_problem: bool,
     /// Code for `flotilla explain`.
     pub code: &'static str,
     pub message: String,
-    /// What to do about it.
+    /// Advice on how to resolve the diagnostic finding.
     pub help: String,
 }
 
@@ -177,8 +177,8 @@ fn warnings(spec: &flotilla_spec::AppSpec) -> impl Iterator<Item = Finding> {
     dangers.chain(placeholders)
 }
 
-/// Commits a no-op and returns how long that took, in microseconds. The no-op is a `TakeControl` for a stale term,
-/// which members of every version reject in the same way.
+/// Commits a no-op through Raft and returns the latency in microseconds. The no-op is a `TakeControl` command for a
+/// stale term, which members of every version reject in the same way.
 async fn measure_commit_latency(replica: &Replica) -> Result<u64, String> {
     let start = Instant::now();
     let change = Change::TakeControl { term: 0, node: replica.me(), day_offset: WallClockOffset::default() };

@@ -71,7 +71,7 @@ pub(crate) struct HttpApi {
     stop: CancellationToken,
 }
 
-/// The local and remote address of a connection, and its cached origin.
+/// The local and remote address of a connection, and the cached result of looking up which local process opened it.
 #[derive(Clone, Debug)]
 pub(crate) struct ConnectionAddrs {
     local: SocketAddr,
@@ -259,7 +259,7 @@ impl HttpApi {
         grpc_bridge::call(&self.services, matched.method, caller, message.encode_to_vec().into()).await
     }
 
-    /// Makes the call and returns its current result as one JSON document.
+    /// Calls a gRPC method and returns its current result as one JSON document.
     async fn json_response(
         &self,
         matched: &RouteMatch,
@@ -285,7 +285,7 @@ impl HttpApi {
         Ok(Json(decode_response(matched, merged.freeze())?).into_response())
     }
 
-    /// Makes the call and streams the chunks of its response as a file download.
+    /// Calls a gRPC method and streams the chunks of its response as a file download.
     async fn file_response(
         &self,
         matched: &RouteMatch,

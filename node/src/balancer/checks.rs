@@ -30,19 +30,21 @@ use super::{
 };
 use crate::{config::Config, host::sockets};
 
-/// How long to wait before trying again to open a port.
+/// Delay before retrying to open a health check port.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the health of all apps is recomputed, rather than only that of changed apps.
 const FULL_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum concurrent checks on one port; further ones wait. HAProxy runs one at a time per server and thread.
+/// Maximum number of concurrent load balancer health checks on one port; further ones wait. HAProxy runs one at a time
+/// per server and thread.
 const CHECKS_MAX: usize = 256;
-/// Timeout for one check, from accepting the connection to sending the response.
+/// Timeout for serving one load balancer health check, from accepting the connection to sending the response.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum length of the app name that an agent check may send, in bytes.
 const NAME_BYTES_MAX: usize = 128;
-/// Idle time after which an app name without a trailing newline is considered complete.
+/// Idle time after which an app name that an HAProxy agent check sent without a trailing newline is considered
+/// complete.
 const NAME_IDLE_TIMEOUT: Duration = Duration::from_millis(50);
-/// How long to wait after the response for the peer to close first.
+/// How long to wait, after responding to a health check, for the load balancer to close the connection first.
 const LINGER: Duration = Duration::from_millis(500);
 /// How long a balancer counts as active after its last agent check.
 const SOURCE_TTL: Duration = Duration::from_secs(10);
@@ -119,7 +121,7 @@ pub(crate) async fn run(
     }
 }
 
-/// The open ports, with one task for each.
+/// The open ports for load balancer health checks, with one task for each.
 #[derive(Default)]
 struct Ports {
     open: BTreeMap<String, (Arc<Balancer>, AbortHandle)>,
@@ -152,7 +154,8 @@ impl Ports {
     }
 }
 
-/// Returns the bind address of a check port: the traffic address, so that a balancer that can reach the apps can reach it.
+/// Returns the bind address of a health check port. It uses the node's traffic address, so that any load balancer that
+/// can reach the apps can also reach this port.
 fn traffic_address(traffic: Option<IpAddr>, port: u16) -> SocketAddr {
     (traffic.unwrap_or(Ipv6Addr::UNSPECIFIED.into()), port).into()
 }

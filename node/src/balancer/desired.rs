@@ -21,12 +21,12 @@ use crate::{
 /// Largest weight of an endpoint, which is HAProxy's limit.
 const WEIGHT_MAX: u32 = 256;
 
-/// The desired state for all balancers.
+/// The desired services and endpoints for all external load balancers.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Services {
     /// Log index of the fleet state that the services were computed from; 0 before the first computation.
     pub(crate) index: u64,
-    /// The services in the order of their names.
+    /// The load balancer services, sorted by name.
     pub(crate) services: Vec<Service>,
     /// Reasons why some nodes cannot be added to a balancer.
     pub(crate) problems: Vec<String>,
@@ -34,13 +34,13 @@ pub(crate) struct Services {
     pub(crate) changed_at: Option<tokio::time::Instant>,
 }
 
-/// One entry of an app's `listen`, with the nodes that serve it.
+/// A load balancer service: one listener of an app, with the nodes that serve it.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Service {
     /// Name of the service: `app` for the first entry of `listen`, `app-PORT` or `app-udp-PORT` for the others.
     pub(crate) name: String,
     pub(crate) app: AppName,
-    /// Port in the spec; 0 if the cluster chooses one on each node.
+    /// The listener's port in the app spec; 0 if the cluster chooses one on each node.
     pub(crate) port: u16,
     pub(crate) protocol: Protocol,
     /// The strictest PROXY protocol mode that all of the service's nodes support.
@@ -164,7 +164,7 @@ fn service_name(app: &AppName, entry: usize, listen: &Listen, entries: usize) ->
     }
 }
 
-/// A member, with everything that all of its endpoints share.
+/// A cluster node, with the properties that all of its load balancer endpoints share.
 struct Node<'a> {
     id: NodeId,
     member: &'a Member,
@@ -210,10 +210,10 @@ fn current_members<'a>(fleet: &'a Fleet, problems: &mut Vec<String>) -> Vec<Node
     nodes
 }
 
-/// An app on a node, with everything that all of its services share there.
+/// An app on one node, with the properties that all of its load balancer services share on that node.
 struct AppOnNode<'a> {
     node: &'a Node<'a>,
-    /// The generation whose ports receive the traffic.
+    /// The generation of an app whose ports receive the load balancer's traffic on a node.
     generation: GenerationId,
     assignment: &'a Assignment,
     state: EndpointState,
@@ -291,8 +291,8 @@ fn state_from_report(report: &ObservedNode, app: &AppName, generation: Generatio
     }
 }
 
-/// Marks down endpoints as ready if no other usable endpoint is left. A balancer without servers would fail all
-/// traffic, and its own health checks detect which endpoints are really down.
+/// Marks endpoints that are down as ready if no other usable endpoint is left (fail open). A load balancer without
+/// servers would fail all traffic, and its own health checks detect which endpoints are really down.
 fn fail_open(endpoints: &mut [Endpoint]) {
     if endpoints
         .iter()

@@ -73,7 +73,7 @@ impl XdsSubscribers {
     }
 }
 
-/// The observed state of a balancer's Envoys.
+/// The observed state of the Envoy instances that make up one load balancer.
 pub(super) struct Observation {
     pub(super) health: Option<Health>,
     pub(super) outcome: SyncOutcome,

@@ -152,7 +152,8 @@ fn describe_test_failure(stderr: &str) -> String {
     }
 }
 
-/// Waits until all workers in `before` are shutting down and new ones have started.
+/// Waits until all nginx workers in `before`, those from before the reload, are shutting down and new ones have
+/// started.
 async fn wait_for_new_workers(master: i32, before: &BTreeSet<i32>) -> Result<BTreeSet<i32>, String> {
     let deadline = Instant::now() + RELOAD_TIMEOUT;
     loop {

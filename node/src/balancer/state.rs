@@ -26,13 +26,14 @@ use crate::{
 pub(crate) struct Balancers {
     pub(super) replica: Arc<Replica>,
     pub(super) reports: Arc<Reports>,
-    /// Where the balancers route, for the rollout coordinator; empty unless this node is the leader.
+    /// The observed routing state of the load balancers, published for the rollout coordinator; empty unless this node
+    /// is the leader.
     pub(crate) observed: watch::Sender<Arc<Vec<ObservedBalancer>>>,
     /// The status of each balancer, as shown to users.
     pub(crate) statuses: BalancerStatuses,
     /// The desired state of the balancers. Computed only on the leader, and only on demand.
     pub(crate) services: watch::Sender<Arc<Services>>,
-    /// Syncs the balancers that are reached from this node.
+    /// Applies the desired state to the load balancers that this node connects to directly.
     pub(crate) local_syncer: LocalSyncer,
     /// The xDS streams that this leader serves.
     pub(super) xds_subscribers: XdsSubscribers,

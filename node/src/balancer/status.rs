@@ -64,7 +64,7 @@ pub(crate) struct Server {
 pub(crate) enum ObservedState {
     Ready,
     Drain,
-    /// Administratively disabled (maintenance).
+    /// The server is administratively disabled (in maintenance) in the load balancer.
     Maint,
     /// Out of service because the balancer's own health check fails; recovers automatically.
     Failing,
@@ -86,7 +86,7 @@ pub(crate) struct Client {
 /// Result of one sync of a balancer.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct SyncOutcome {
-    /// Number of changes that were made.
+    /// Number of changes that one sync made to the load balancer.
     pub(crate) changes: u64,
     pub(crate) problems: Vec<String>,
     pub(crate) servers: Vec<Server>,

@@ -12,10 +12,11 @@ use tokio::sync::Mutex;
 use super::{convert, desired::Service, haproxy, nginx, status::SyncOutcome};
 use crate::{config::NginxConfig, raft::replica::Replica};
 
-/// Why a sync did not start or did not finish.
+/// Why a load balancer sync did not start or did not finish.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum SyncError {
-    /// Nothing was changed, because the requester's leadership could not be confirmed.
+    /// The load balancer was not changed, because the node that requested the sync could not be confirmed as the
+    /// leader.
     Fenced(String),
     /// The sync failed, and the balancer may have been partly updated.
     Failed(String),
@@ -29,7 +30,7 @@ pub(crate) struct LocalSyncer {
 /// State that is kept between the syncs of one balancer, which run one at a time.
 #[derive(Default)]
 struct SyncState {
-    /// The highest term in which a sync was requested.
+    /// The highest Raft term in which a leader requested a sync of this load balancer.
     term: u64,
     /// The configuration that nginx last loaded.
     loaded: Option<nginx::LoadedConfig>,
@@ -85,7 +86,7 @@ pub(crate) fn check_term(fleet: &Fleet, term: u64) -> Result<(), SyncError> {
     }
 }
 
-/// Runs a sync on another node, via RPC.
+/// Runs a load balancer sync on another node, via RPC.
 pub(crate) async fn reconcile_remote(
     replica: &Replica,
     node: NodeId,

@@ -22,7 +22,7 @@ pub(super) use renewal_info::RenewalInfo;
 /// Maximum size of a CA bundle or key file referenced by `[acme]`, in bytes.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
-/// The ACME client, shared by all orders during one leadership term.
+/// The ACME client, shared by all certificate orders while this node is the Raft leader.
 pub(super) struct AcmeClient {
     pub(super) replica: Arc<Replica>,
     config: Arc<Config>,

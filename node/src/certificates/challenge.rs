@@ -19,7 +19,8 @@ use crate::security::app_certificates;
 /// How long a challenge port is open before validation is requested, so that health checks can mark the nodes up.
 /// HAProxy's defaults (`inter 2s rise 2`) take four seconds. Slower checks pass in time for the next order.
 const HEALTH_CHECK_DELAY: Duration = Duration::from_secs(5);
-/// Maximum wait for load balancers. After it, validation is requested anyway, since the CA may not connect through them.
+/// How long an ACME order waits for load balancers to forward the challenge port. Validation is then requested anyway,
+/// since the CA may not connect through them.
 pub(super) const BALANCER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A `listen` entry on a challenge port, belonging to a generation that is waiting on one node for an ACME certificate.
@@ -27,7 +28,7 @@ pub(crate) struct WaitingListener<'a> {
     pub(crate) app: &'a AppName,
     pub(crate) generation: GenerationId,
     pub(crate) assignment: &'a Assignment,
-    /// Index of `listen` in the spec.
+    /// Index of the listener among the `listen` entries of the app's spec.
     pub(crate) entry: usize,
     pub(crate) listen: &'a Listen,
     kind: ChallengeKind,

@@ -29,15 +29,17 @@ use crate::{
     config::Config, host::clock, raft::replica::Replica, security::app_certificates::INTERNAL_SUFFIX,
 };
 
-/// How often to plan when nothing has changed. Backoffs and certificates expire without any event.
+/// How often the certificate manager checks for due work when nothing has changed, because backoffs and certificates
+/// expire without any event.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// After a slow planning pass, the next one is delayed by this multiple of its duration. This bounds the share of the
-/// control threads that thousands of hosts can take.
+/// After a slow planning pass of the certificate manager, the next pass is delayed by this multiple of its duration.
+/// This limits the control plane CPU time that planning for thousands of hosts can use.
 const PLAN_PAUSE_FACTOR: u32 = 20;
 const SLOW_PLAN: Duration = Duration::from_millis(5);
 /// Maximum number of tasks that actively send requests to the CA at the same time.
 const ACTIVE_TASKS_MAX: usize = 24;
-/// A task older than this is assumed to be waiting for validation, and no longer counts as active.
+/// An ACME task older than this is assumed to be waiting for the CA's validation, and no longer counts against the
+/// limit on active tasks.
 const SLOW_TASK_AGE: Duration = Duration::from_secs(10);
 /// Maximum number of tasks, including slow ones. Let's Encrypt allows 300 pending authorizations.
 const ALL_TASKS_MAX: usize = 250;
@@ -96,21 +98,22 @@ struct Manager {
     tasks: JoinSet<TaskResult>,
     /// Start time of each running task.
     running: BTreeMap<TaskKey, Instant>,
-    /// How many more tasks the current plan may start.
+    /// How many more certificate tasks may start in the current planning pass.
     free_slots: usize,
-    /// The apps that `desired` was computed from.
+    /// The apps from which the cached set of desired certificates was computed.
     apps: OrdMap<AppName, Arc<App>>,
     desired: DesiredCertificates,
-    /// The certificates that `validities` was computed from.
+    /// The certificates from which the cached validity periods were computed.
     certificates: OrdMap<String, Arc<Certificate>>,
     validities: BTreeMap<String, CertificateValidity>,
     /// When to next poll the renewal information of each ACME certificate.
     next_renewal_info: BTreeMap<String, Instant>,
-    /// The issuer whose contact was last sent to the CA, and when to retry; `None` if the update has not failed.
+    /// The ACME issuer whose account contact was last sent to the CA, and when to retry that update; the time is `None`
+    /// if the update has not failed.
     contact: Option<(Arc<Issuer>, Option<Instant>)>,
 }
 
-/// Identifies what a task works on. At most one task runs per key.
+/// Identifies what a certificate manager task works on. At most one task runs per key.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum TaskKey {
     Name(String),

@@ -16,8 +16,8 @@ const HOUR_MS: u64 = 3_600_000;
 /// Minimum time between the issuance of a certificate and its renewal, indexed by the number of consecutive early
 /// renewals. Let's Encrypt issues five certificates per name and week.
 const RENEWAL_DELAYS_MS: [u64; 4] = [10_000, HOUR_MS, 6 * HOUR_MS, 36 * HOUR_MS];
-/// An import or wildcard stops counting as coverage for a host in the last tenth of its lifetime, but at most this long
-/// before it expires. The host then gets its own certificate.
+/// An imported or wildcard certificate stops counting as covering a host in the last tenth of its lifetime, but at most
+/// this long before it expires. The host then gets its own certificate.
 const HANDOVER_MS_MAX: u64 = 7 * 24 * HOUR_MS;
 /// Retry delay after a failure that did not use up a validation attempt at the CA.
 const SHORT_RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -67,7 +67,7 @@ pub(super) struct SigningJob {
     pub(super) name: String,
 }
 
-/// How to retry after a failure.
+/// How to retry after an ACME order has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Retry {
     pub(super) after: Duration,
@@ -85,7 +85,7 @@ pub(super) struct PlanInputs<'a> {
     pub(super) now: ClockReadings,
 }
 
-/// Returns the steps to take now, most urgent first.
+/// Returns the certificate management actions that are due now, such as orders and removals, most urgent first.
 pub(super) fn plan(inputs: PlanInputs<'_>) -> Vec<Step> {
     let PlanInputs { fleet, desired, validities, now } = inputs;
     let (mut due, mut unneeded) = (Vec::new(), Vec::new());
@@ -136,8 +136,8 @@ impl PlanInputs<'_> {
         self.desired.contains(&(host.to_owned(), origin))
     }
 
-    /// Returns the name under which a host's own certificate is stored: the host name, with a suffix for an internal
-    /// certificate if another kind needs the plain name.
+    /// Returns the name under which a host's own certificate is stored: the host name, with a suffix for a certificate
+    /// from the internal CA if an ACME or imported certificate needs the plain name.
     fn storage_name(&self, host: &str, origin: Origin) -> String {
         let suffixed = format!("{host}{INTERNAL_SUFFIX}");
         let is_taken = || {
@@ -269,8 +269,8 @@ pub(super) fn retry(failure: &Failure, order: &Order, now: Timestamp) -> Retry {
     Retry { after: after.max(failure.retry_after.unwrap_or_default().min(RETRY_AFTER_MAX)), ends_order }
 }
 
-/// Whether a failure ends an order that `cert renew` has just resumed, so that the operator gets a new order instead of
-/// the stuck one. `before` is the host's order state at the start of the attempt.
+/// Whether a failure should abandon a stuck ACME order that `cert renew` has just resumed, so that a new order is
+/// created. `before` is the host's order state at the start of the attempt.
 pub(super) fn ends_resumed_order(failure: &Failure, before: &Order) -> bool {
     // A renewal request clears `problem`.
     let is_resumed = before.is_asked_for && before.open.is_some() && before.problem.is_empty();

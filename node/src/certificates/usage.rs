@@ -17,7 +17,7 @@ use crate::security::{PREFIX, app_certificates};
 /// The fleet's certificates at one point in time, indexed for selection as on the nodes.
 pub(super) struct Catalog<'a> {
     fleet: &'a Fleet,
-    /// The certificates without their keys.
+    /// The fleet's certificates without their private keys, indexed for selection by host.
     pub(super) store: Store,
     /// The current time, in seconds since the Unix epoch.
     now: i64,
@@ -46,7 +46,8 @@ impl<'a> Catalog<'a> {
         Self { fleet, store, now }
     }
 
-    /// Returns the selection for every host of every app, for both the serving and the desired specs.
+    /// Returns the result of certificate selection for every host of every app, for both the serving and the desired
+    /// specs.
     pub(super) fn hosts(&self) -> Vec<HostSelection<'a>> {
         let mut all: Vec<HostSelection<'_>> = self.specs().flat_map(|spec| self.hosts_of(spec)).collect();
         all.sort_by(|one, other| one.key().cmp(&other.key()));

@@ -30,7 +30,7 @@ const REJOIN_TTL: Duration = Duration::from_secs(24 * 3600);
 /// Timeout for the DNS lookup of an invited host name. A name that is not resolved in time matches no address.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The change that admits a node, and the key for which the node gets a certificate.
+/// The Raft state change that adds a node to the cluster, and the public key for which the node gets a certificate.
 pub(crate) struct Admission {
     pub(crate) change: Change,
     key: Option<PublicKey>,
@@ -114,7 +114,8 @@ fn may_add_nodes(caller: &Caller) -> bool {
     caller.role() == Some(Role::Admin)
 }
 
-/// Finds the name of the invitation that admits a node. Returns `None` if the caller needs none, and fails if none matches.
+/// Finds the name of the invitation (a stored permission to join the cluster) that matches a joining node. Returns
+/// `None` if the caller is an admin and needs none, and fails if none matches.
 async fn find_invitation(
     replica: &Replica,
     fleet: &Fleet,
@@ -199,7 +200,7 @@ impl Admission {
     }
 }
 
-/// Invites the key of a node that removes itself, so that it can rejoin as a new member.
+/// Authorizes the key of a node that removes itself from the cluster to join again as a new member.
 pub(crate) async fn allow_rejoin(
     replica: &Replica,
     principal: Option<&Principal>,
@@ -218,7 +219,7 @@ pub(crate) async fn allow_rejoin(
     invite(replica, format!("return-{removed}"), invitation).await
 }
 
-/// Invites nodes that connect from these hosts.
+/// Authorizes nodes that connect from the given hosts to join the cluster.
 pub(crate) async fn invite_hosts(
     replica: &Replica,
     principal: Option<&Principal>,

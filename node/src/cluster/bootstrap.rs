@@ -30,20 +30,21 @@ use crate::{
 
 /// How long a node may take to reply before it counts as unreachable.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum duration of a round whose replies allow this node to create the cluster. During a longer round the process
-/// may have been suspended.
+/// Maximum duration of a round of bootstrap election queries for its replies to allow this node to create the cluster.
+/// During a longer round the process may have been suspended.
 const ROUND_MAX: Duration = Duration::from_secs(3);
-/// How long a ticket stays valid after its node last sent it. That node may be about to create a cluster, or have
-/// created one, even if it does not respond now.
+/// How long a node's ticket (its random tie-breaker in the bootstrap election) stays valid after the node last sent it.
+/// That node may be about to create a cluster, or have created one, even if it does not respond now.
 const TICKET_TTL: Duration = Duration::from_secs(12);
-/// How long after its decision a node still replies that it is creating the cluster, if its client has disconnected.
-/// The store of the new cluster is created within this time.
+/// How long after deciding to create the cluster a node still replies that it is doing so, if the `cluster init` client
+/// has disconnected. The Raft store of the new cluster is created within this time.
 const DECISION_TTL: Duration = Duration::from_secs(10);
 /// How long after `cluster init` on another node the same command on this node still counts as concurrent.
 const CONCURRENT_INIT_WINDOW: Duration = Duration::from_secs(60);
-/// Maximum number of stored tickets. Further nodes get a reply, but their tickets are not stored.
+/// Maximum number of other nodes whose bootstrap election tie-breakers are stored. Further nodes get a reply, but are
+/// not recorded.
 const RECEIVED_MAX: usize = 256;
-/// Delay between two rounds while this node waits for another one.
+/// Delay between two rounds of bootstrap election queries while this node waits for another node to create the cluster.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// How long `cluster init` waits for another node's cluster to exist and to admit this node. After that the command
 /// fails, and the node joins in the background when it can.
@@ -52,24 +53,25 @@ const INIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The random tie-breaker of a node that wants to create a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct BootstrapTicket {
-    /// A random number. The node with the lowest one creates the cluster.
+    /// A random tie-breaker for the bootstrap election. The node with the lowest number creates the cluster.
     pub(crate) number: u64,
     /// The advertised address of the node's cluster port.
     pub(crate) address: String,
 }
 
-/// A node's reply to another node's ticket.
+/// A node's reply to a bootstrap election query from another node that wants to create a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BootstrapReply {
     /// Whether the node's cluster has the requested name; `None` if the node belongs to no cluster.
     pub(crate) name_matches: Option<bool>,
-    /// Whether the node is already creating a cluster, regardless of other tickets.
+    /// Whether the replying node has already decided to create a cluster, regardless of other candidates in the
+    /// bootstrap election.
     pub(crate) decided: bool,
-    /// All tickets that the replying node knows of, including its own.
+    /// The tie-breakers of all bootstrap election candidates that the replying node knows of, including its own.
     pub(crate) tickets: Vec<BootstrapTicket>,
 }
 
-/// The replies of one round, by address; `None` if the node did not reply.
+/// The replies to one round of bootstrap election queries, by node address; `None` if the node did not reply.
 type Replies = BTreeMap<String, Option<BootstrapReply>>;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -86,7 +88,8 @@ enum NextStep {
     Wait,
 }
 
-/// Decides what this node does after a round. `received` has the tickets that other nodes sent to it recently.
+/// Decides whether this node creates a cluster, joins one, queries more nodes or waits, after a round of bootstrap
+/// election queries. `received` has the tie-breakers that other candidates sent to it recently.
 fn decide(me: &BootstrapTicket, replies: &Replies, received: &[BootstrapTicket]) -> NextStep {
     let responded = || replies.iter().filter_map(|(address, reply)| Some((address, reply.as_ref()?)));
     let existing = responded().find_map(|(address, reply)| Some((address.clone(), reply.name_matches?)));
@@ -110,7 +113,7 @@ fn decide(me: &BootstrapTicket, replies: &Replies, received: &[BootstrapTicket])
     }
 }
 
-/// This node's view of the bootstrap election.
+/// This node's state in the bootstrap election, which decides which node creates the cluster.
 #[derive(Debug, Default)]
 pub(crate) struct BootstrapElection(Mutex<BootstrapState>);
 
@@ -119,7 +122,8 @@ struct BootstrapState {
     own_ticket: Option<BootstrapTicket>,
     /// When this node decided to create the cluster.
     decided: Option<Instant>,
-    /// The tickets received from other nodes, by address, each with the time when it was last received.
+    /// The bootstrap election tie-breakers received from other nodes, by address, each with the time when it was last
+    /// received.
     received: BTreeMap<String, (BootstrapTicket, Instant)>,
 }
 
@@ -131,7 +135,8 @@ impl BootstrapState {
 }
 
 impl BootstrapElection {
-    /// Stores the ticket of a node that wants to create a cluster, and returns the reply to it.
+    /// Stores the bootstrap election tie-breaker of another node that wants to create a cluster, and returns the reply
+    /// to that node.
     pub(crate) fn handle_ticket(&self, from: BootstrapTicket) -> BootstrapReply {
         let mut state = self.state();
         if state.own_ticket.as_ref().is_some_and(|mine| mine.number == from.number) {
@@ -148,8 +153,8 @@ impl BootstrapElection {
         BootstrapReply { name_matches: None, decided, tickets }
     }
 
-    /// Whether another node sent a ticket recently and this node did not create a cluster. If this node is a member, it
-    /// has then joined the cluster of a concurrent `cluster init`.
+    /// Whether another node recently announced that it wants to create a cluster, and this node did not create one. If
+    /// this node is a member, it has then joined the cluster of a concurrent `cluster init`.
     fn joined_concurrent_init(&self) -> bool {
         let state = self.state();
         state.decided.is_none() && !state.received_within(CONCURRENT_INIT_WINDOW).is_empty()
@@ -161,8 +166,8 @@ impl BootstrapElection {
         TicketGuard(self)
     }
 
-    /// Decides the next step from the replies of the round that began at `started` and from the tickets received
-    /// meanwhile. Records a decision to create the cluster.
+    /// Decides the next step of the bootstrap election from the replies to the queries sent at `started` and from the
+    /// tie-breakers received meanwhile. Records a decision to create the cluster.
     fn decide(&self, me: &BootstrapTicket, started: Instant, replies: &Replies) -> NextStep {
         let mut state = self.state();
         match decide(me, replies, &state.received_within(TICKET_TTL)) {
@@ -180,7 +185,8 @@ impl BootstrapElection {
     }
 }
 
-/// Keeps this node's ticket in the election until dropped, which also happens when the client disconnects.
+/// Keeps this node a candidate in the bootstrap election until dropped, which also happens when the `cluster init`
+/// client disconnects.
 struct TicketGuard<'a>(&'a BootstrapElection);
 
 impl Drop for TicketGuard<'_> {

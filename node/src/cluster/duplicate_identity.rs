@@ -13,7 +13,7 @@ use tokio::time::{Duration, Instant};
 
 /// Tracks the processes that report to the leader under each node id, in the order of their first report.
 pub(crate) struct DuplicateDetector {
-    /// How long an incarnation may go without reporting before it counts as terminated.
+    /// How long a node's process may go without reporting to the leader before it counts as terminated.
     report_timeout: Duration,
     processes: Mutex<BTreeMap<NodeId, Vec<ProcessRecord>>>,
 }

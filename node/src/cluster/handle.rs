@@ -17,7 +17,7 @@ use crate::{
 pub(crate) struct MembershipHandle {
     pub(crate) config: Arc<Config>,
     pub(crate) connector: Connector,
-    /// `None` until the node belongs to a cluster.
+    /// This node's Raft replica; `None` until the node belongs to a cluster.
     pub(crate) replica: watch::Receiver<Option<Arc<Replica>>>,
     pub(crate) requests: mpsc::Sender<MembershipRequest>,
     /// The election that decides which node creates the cluster, while there is none.
@@ -42,7 +42,7 @@ pub(crate) enum MembershipRequest {
     Recover {
         reply: oneshot::Sender<Result<Identity, ApiError>>,
     },
-    /// Set the store aside, and join under a new id.
+    /// Move the node's Raft store aside, and join the cluster again under a new node id.
     Rejoin {
         destination: Destination,
     },

@@ -26,7 +26,7 @@ use crate::{
 
 const ADMIT_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_secs(1);
-/// Maximum retry delay, and so the longest time to notice a cluster that is created later.
+/// Maximum delay between attempts to join a cluster, and so the longest time to notice a cluster that is created later.
 const RETRY_MAX: Duration = Duration::from_secs(5);
 /// The file with the id of the join request. The id is persisted so that a node that crashes after admission, but
 /// before it stores its identity, gets the same identity again instead of a second one.

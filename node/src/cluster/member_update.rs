@@ -19,8 +19,8 @@ const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
 const DUPLICATE_GRACE_HEARTBEATS: u32 = 20;
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
-/// Announces this node whenever its member record is out of date. `seeds` are fallback addresses for reaching a member
-/// when all recorded addresses are out of date.
+/// Sends this node's current details to the cluster whenever its member record is out of date. `seeds` are fallback
+/// addresses for reaching a member when all recorded addresses are out of date.
 pub(crate) async fn run(replica: Arc<Replica>, seeds: Vec<String>) -> anyhow::Result<()> {
     let mut fleet = replica.fleet.clone();
     let mut backoff = replica.heartbeat * 2;
@@ -79,7 +79,7 @@ fn updated_record(recorded: &Member, local: &Member) -> Member {
     Member { availability: recorded.availability, drain: recorded.drain, ..local.clone() }
 }
 
-/// The outcome of an announcement.
+/// The outcome of sending this node's updated member record to the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AnnounceOutcome {
     Accepted,
@@ -119,7 +119,8 @@ async fn announce(replica: &Replica, seeds: &[String], member: Member) -> Announ
 }
 
 impl AnnounceOutcome {
-    /// Merges the outcomes from two members. Only the leader detects duplicates, so `Duplicate` takes precedence.
+    /// Merges the responses of two members to this node's member record update. Only the leader detects duplicate node
+    /// ids, so `Duplicate` takes precedence.
     fn merge(self, other: Self) -> Self {
         match (self, other) {
             (Self::Duplicate, _) | (_, Self::Duplicate) => Self::Duplicate,

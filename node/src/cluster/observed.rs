@@ -30,21 +30,22 @@ pub(crate) struct ObservedState {
     pub(crate) report_timeout: Duration,
     /// How long a node may go without reporting before it counts as lost and its replicas are replaced; `None` means never.
     pub(crate) lost_after: Option<Duration>,
-    /// Traffic of the old and the new generation since the current rollout step began, for each app and node that is
-    /// baking.
+    /// Traffic of the old and the new generation since the current rollout step began, for each app and node whose step
+    /// is in its observation period.
     pub(crate) windows: BTreeMap<(AppName, NodeId), BakeWindow>,
     /// The last observed state of the external load balancers.
     pub(crate) balancers: Arc<Vec<ObservedBalancer>>,
 }
 
-/// Traffic during a bake: of the new generation on one node, and of the old generation on all nodes in the same period.
+/// Traffic during the observation period of a rollout step: of the new generation on one node, and of the old
+/// generation on all nodes in the same period.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct BakeWindow {
-    /// How long this leader has observed the bake.
+    /// How long this leader has observed the traffic of the current rollout step.
     pub(crate) age: Duration,
     pub(crate) new: GenerationStats,
     pub(crate) old: GenerationStats,
-    /// Requests for the app on the baking node, across both generations.
+    /// Number of requests for the app, across both generations, on the node whose rollout step is being observed.
     pub(crate) node_requests: u64,
     pub(crate) baseline: Baseline,
     /// Whether traffic has also stopped on the nodes that serve only the old generation.
@@ -97,7 +98,7 @@ pub(crate) enum BalancerDrainStatus {
 /// The last report of a node, with its age.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct ObservedNode {
-    /// Age of the report.
+    /// Time since the leader received the node's last report.
     pub(crate) age: Duration,
     /// How long the node has been reporting to this leader without interruption. Deadlines for a node that was down
     /// count from its return.
@@ -174,7 +175,7 @@ pub(crate) enum Readiness {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TargetReport {
-    /// The target as the user wrote it.
+    /// The upstream target as written in the app's spec.
     pub(crate) target: String,
     pub(crate) resolution: Resolution,
     pub(crate) endpoints: u32,
@@ -201,7 +202,7 @@ pub(crate) enum ProbeKind {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ProbeState {
-    /// The probe has too few results so far.
+    /// The health probe has too few results so far to count as passing or failing.
     Pending,
     Passing,
     Failing,

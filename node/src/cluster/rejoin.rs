@@ -30,12 +30,13 @@ use crate::{
 
 const FILE: &str = "rejoin.json";
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for a status query. It is short, so that a member that is down does not delay the rejoin for long.
+/// Timeout for querying another member's status while rejoining the cluster. It is short, so that a member that is down
+/// does not delay the rejoin for long.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-/// The initial and the maximum delay between two attempts. The delay doubles after each one.
+/// The initial and the maximum delay between attempts to rejoin the cluster. The delay doubles after each attempt.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
 
-/// The persisted state of a rejoin in progress.
+/// The persisted state of a node that is rejoining a cluster under a new node id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Rejoin {
     /// Id of the cluster to join.
@@ -44,7 +45,7 @@ pub(crate) struct Rejoin {
     /// Id of the cluster that the node leaves, if it differs from the one to join.
     #[serde(default)]
     former: Option<String>,
-    /// The node id that is being replaced.
+    /// The node's old id, which is replaced when it rejoins the cluster.
     node: u64,
     /// Addresses of possible members of the cluster to join.
     addresses: Vec<String>,
@@ -66,7 +67,8 @@ impl Rejoin {
         }
     }
 
-    /// Records on disk that the node with `identity` abandons its store.
+    /// Records on disk that the node with `identity` is abandoning its Raft store in order to rejoin the cluster under
+    /// a new id.
     pub(crate) fn begin(
         data_dir: &Path,
         identity: &Identity,
@@ -195,8 +197,8 @@ async fn attempt(membership: &MembershipHandle, rejoin: &Rejoin) -> anyhow::Resu
     Ok(response.await.context("the node stopped")?.map_err(|refusal| refusal.to_string()))
 }
 
-/// Finds a member of the cluster to join. That cluster may have been recovered meanwhile, or have been abandoned in
-/// favor of the node's former cluster.
+/// Finds a member of the cluster that this node is to rejoin. That cluster may meanwhile have been replaced through
+/// disaster recovery, or abandoned in favor of the node's former cluster.
 async fn find_cluster(
     connector: &Connector,
     rejoin: &Rejoin,
@@ -232,7 +234,8 @@ async fn status_with_leader(connector: &Connector, address: &str) -> Result<v1::
     if status.leader == 0 { Err("it has no leader".to_owned()) } else { Ok(status) }
 }
 
-/// Whether the node at `address` belongs to a cluster that was recovered from the one to join.
+/// Whether the node at `address` belongs to a cluster that was created by disaster recovery from the cluster that this
+/// node is to rejoin.
 async fn is_recovered_cluster(connector: &Connector, address: &str, rejoin: &Rejoin) -> bool {
     let Ok(channel) = connector.channel(address) else { return false };
     let envelope =
@@ -242,8 +245,8 @@ async fn is_recovered_cluster(connector: &Connector, address: &str, rejoin: &Rej
     matches!(reply, Ok(Ok(reply)) if reply.get_ref().successor.is_some())
 }
 
-/// Removes the old id from a cluster with version 0.2 members, which cannot replace it in one step. Returns a message
-/// that says why the rejoin must wait.
+/// Removes a rejoining node's old id from a cluster with version 0.2 members, which cannot replace a node id in one
+/// step. Returns a message that says why the rejoin must wait.
 async fn remove_old_member(connector: &Connector, address: &str, old: v1::Node) -> String {
     let waiting = format!("waiting for the removal of the old id {}", old.id);
     if old.drain.is_some_and(|drain| drain.leaves) {

@@ -31,7 +31,8 @@ use events::EventDetector;
 /// A report of one node, as it is sent to the leader.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Report {
-    /// Increases with each report of a process. A report that arrives out of order is dropped.
+    /// Sequence number that increases with each report that a node's process sends to the leader. A report that arrives
+    /// out of order is dropped.
     pub(crate) sequence: u64,
     /// A random id that the process chooses at startup.
     pub(crate) incarnation: u64,
@@ -93,9 +94,10 @@ pub(crate) struct Reports {
 
 struct ReceivedReport {
     at: Instant,
-    /// Since when the node has reported without a gap that counts as down.
+    /// Since when the node has been reporting to the leader without a gap long enough for it to count as down.
     live_since: Instant,
-    /// The last report. Its generations are stored separately, in `generations`.
+    /// The last report received from a node. The state of the node's generations is stored separately, in
+    /// `generations`.
     report: Report,
     generations: Generations,
 }
@@ -267,7 +269,8 @@ mod tests {
         (AppName::parse("web").unwrap(), GenerationId(generation))
     }
 
-    /// Builds generation reports from pairs of a generation id and its pin count.
+    /// Builds generation reports from pairs of a generation id and the number of sessions and requests that still use
+    /// it.
     fn with_pins<const N: usize>(in_use: [(u64, u64); N]) -> Generations {
         let entries = in_use.map(|(generation, in_use)| {
             let report = GenerationReport {

@@ -22,7 +22,7 @@ use crate::{
 /// Maximum lifetime of a token. A request for a longer one is rejected.
 const TOKEN_TTL_MAX: Duration = Duration::from_secs(3_653 * 24 * 3600);
 
-/// A new token, and the change that adds its invitation to the fleet.
+/// A newly issued token for a user or a joining node, and the Raft state change that registers it.
 pub(crate) struct IssuedToken {
     pub(crate) token: String,
     pub(crate) change: Change,

@@ -19,7 +19,7 @@ use crate::cluster::observed::ObservedState;
 const TOLERANCE_PERCENT: u64 = 10;
 /// Headroom that must remain after scaling down, in percent, so that the next spike does not scale the app up again.
 const HEADROOM_PERCENT: u64 = 20;
-/// The cooldown is divided into this many intervals, and the history of an app keeps one sample for each.
+/// Number of intervals into which the autoscaling cooldown is divided. An app's load history keeps one sample for each.
 const INTERVALS: u128 = 1_000;
 
 /// Total load of an app across all nodes that serve it.
@@ -27,7 +27,7 @@ const INTERVALS: u128 = 1_000;
 pub(crate) struct Demand {
     pub(crate) connections: u64,
     pub(crate) requests_per_second: u64,
-    /// Sum over the nodes, not the average: two nodes at 60 are 120.
+    /// CPU usage in percent, summed over the nodes that serve the app rather than averaged: two nodes at 60 give 120.
     pub(crate) cpu_percent: u64,
 }
 

@@ -12,9 +12,9 @@ pub(crate) enum ChangeClass {
     New,
     /// The node stops running the app.
     Leave,
-    /// The node swaps the configuration behind its ports, which stay open.
+    /// The node applies the app change by replacing the configuration in place; its listening ports stay open.
     InPlace,
-    /// The node sets options of open sockets.
+    /// The node applies the app change by setting options on sockets that are already open.
     Socket,
     /// The node listens on a different address.
     Address,

@@ -20,7 +20,7 @@ pub(crate) struct DirtySet {
     resync_cursor: Option<AppName>,
 }
 
-/// The inputs of one planning round, and the apps that were still active after it.
+/// The inputs of one planning round, and the apps that must be planned again in the next round even if nothing changes.
 struct Round {
     fleet: Arc<Fleet>,
     reports: BTreeMap<NodeId, Generations>,
@@ -47,7 +47,8 @@ impl Round {
         Self { fleet, reports: reports.collect(), liveness, active: BTreeSet::new() }
     }
 
-    /// Returns the apps that have changed since the round `previous` or were active in it; `None` means all apps.
+    /// Returns the apps that have changed since the planning round `previous`, or that it marked for replanning; `None`
+    /// means all apps.
     fn changed_since(&self, previous: &Self) -> Option<BTreeSet<AppName>> {
         if previous.fleet.members != self.fleet.members || previous.liveness != self.liveness {
             return None;

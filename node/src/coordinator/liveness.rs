@@ -70,7 +70,7 @@ mod tests {
     };
 
     const REPORT_TIMEOUT: Duration = Duration::from_millis(1_500);
-    /// The id of a member is the index of the entry that added it.
+    /// The id of test node n2. A member's id is the index of the Raft log entry that added it.
     const N2: NodeId = NodeId(2);
     const SINCE: u64 = 3;
 
@@ -108,7 +108,8 @@ mod tests {
         log
     }
 
-    /// Checks the transition for n2 given its last report, and that the transition is emitted only once.
+    /// Checks the down or up transition that is planned for test node n2 given its last report, and that it is emitted
+    /// only once.
     #[track_caller]
     fn check(log: &mut TestLog, last_report: Option<TestReport>, expected: Option<(Presence, &str)>) {
         let actual = transitions(&log.fleet, &observed(last_report), SINCE);

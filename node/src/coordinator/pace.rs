@@ -5,13 +5,12 @@ use flotilla_raft_store::{
 };
 use flotilla_spec::{AppName, MaxParallel, Rollout};
 
-/// Percentage of the nodes in each wave after the first, for `max_parallel = "auto"`.
+/// Percentage of a rollout's nodes that are updated in each batch after the first, for `max_parallel = "auto"`.
 const AUTO_PERCENT: u8 = 25;
 
-/// The `max_parallel` that applies in this fleet.
-///
-/// `auto` is one node at a time while any member is older than 0.3: such members store `max_parallel = 1` as the
-/// default, and the pace must not depend on which member is the leader.
+/// Returns a rollout's effective `max_parallel`: how many nodes are updated at once. `auto` means one node at a time
+/// while any member is older than version 0.3: such members store `max_parallel = 1` as the default, and the rollout
+/// speed must not depend on which member is the leader.
 pub(crate) fn parallelism(fleet: &Fleet, policy: &Rollout) -> MaxParallel {
     match policy.parallelism() {
         MaxParallel::Auto if fleet.supported_schema_version() < SchemaVersion::V0_3 => MaxParallel::Nodes(1),
@@ -19,7 +18,8 @@ pub(crate) fn parallelism(fleet: &Fleet, policy: &Rollout) -> MaxParallel {
     }
 }
 
-/// How many of a rollout's `nodes` may shift at the same time when `done` of them have finished. At least one.
+/// How many of a rollout's `nodes` may shift traffic to the new generation at the same time when `done` of them have
+/// finished. At least one.
 pub(crate) fn wave_size(parallelism: MaxParallel, nodes: usize, done: usize) -> usize {
     let size = match parallelism {
         MaxParallel::Auto if done == 0 => 1,
@@ -44,15 +44,15 @@ pub(crate) fn is_rollback(fleet: &Fleet, app: &AppName, generation: GenerationId
     is_requested || from.is_some_and(|from| digest(from) == digest(generation))
 }
 
-/// Whether the rollout to `generation` is gated on readiness only, without canary steps, bakes or a promotion. That
-/// holds for a rollback and after a full promotion.
+/// Whether the rollout to `generation` waits only for readiness, without canary steps, observation periods or manual
+/// promotion. That holds for a rollback and after a full promotion.
 pub(crate) fn is_expedited(fleet: &Fleet, app: &AppName, generation: GenerationId) -> bool {
     let rollout = fleet.rollouts.get(&(app.clone(), generation));
     rollout.is_some_and(|rollout| rollout.promotion == Promotion::Full) || is_rollback(fleet, app, generation)
 }
 
-/// The full promotion that makes the rollout of a change as fast as a rollback; `None` if it is that fast already, has
-/// finished, or has no stable version to compare with.
+/// Returns the full promotion, which skips canary steps and observation periods, for the rollout of an app change;
+/// `None` if the rollout already skips them, has finished, or has no stable version to compare with.
 pub(crate) fn expedite(fleet: &Fleet, changed: &AppChanged) -> Option<Change> {
     let AppChanged { app, version, generation, outcome: _ } = changed;
     let rollout = fleet.rollouts.get(&(app.clone(), *generation))?;

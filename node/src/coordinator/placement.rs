@@ -165,7 +165,7 @@ impl NodeRanker<'_> {
         (!self.live.contains(&node), self.replicas_in_domain(chosen, node), load, node)
     }
 
-    /// Number of chosen nodes in the same failure domain.
+    /// Number of nodes already chosen for the app that are in the same failure domain as `node`.
     fn replicas_in_domain(&self, chosen: &BTreeSet<NodeId>, node: NodeId) -> usize {
         let domain = self.domain(node);
         chosen.iter().filter(|other| self.domain(**other) == domain).count()

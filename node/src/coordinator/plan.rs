@@ -212,7 +212,8 @@ struct PlacementInputs {
 enum NodeLiveness<'a> {
     Live(&'a ObservedNode),
     Down,
-    /// The leader was elected recently, and the node may not have found it yet.
+    /// The node's liveness is unknown: the leader was elected recently, and the node may not have found the new leader
+    /// yet.
     Unknown,
 }
 
@@ -230,7 +231,8 @@ impl<'a> AppView<'a> {
         self.observed.live(node)?.generations.get(&(self.name.clone(), generation)).map(AsRef::as_ref)
     }
 
-    /// Whether the next step depends on time, on how far a node has applied the log, or on other apps.
+    /// Whether the app must be planned again in the next round, because its next step depends on time, on how far a
+    /// node has applied the Raft log, or on other apps.
     fn is_active(&self) -> bool {
         let is_rolling_out =
             self.fleet.newest_rollout(self.name).is_some_and(|(_, rollout)| match rollout.state {

@@ -21,19 +21,21 @@ pub(crate) struct BakeWindows {
 
 struct OpenWindow {
     generation: GenerationId,
-    /// When the rollout step began. Each step gets a new window.
+    /// When the rollout step began. Traffic is measured separately for each step.
     since: Timestamp,
     opened_at: Timestamp,
     new: GenerationStats,
-    /// Counters of the old generation on every node when the window opened. If the new generation has all of a node's
-    /// traffic, the comparison uses the other nodes.
+    /// Traffic counters of the old generation on every node when observation of the rollout step began. If the new
+    /// generation has all of a node's traffic, it is compared with the old generation on the other nodes.
     old: BTreeMap<NodeId, GenerationStats>,
-    /// Baseline minimum request rate of the app on each node that the rollout had not reached when the window opened.
+    /// Baseline minimum request rate of the app on each node that the rollout had not reached when observation of the
+    /// current step began.
     untouched: BTreeMap<NodeId, u64>,
 }
 
 impl BakeWindows {
-    /// Updates and returns the windows of all nodes on which one of `apps` is baking. Windows of other apps are dropped.
+    /// Updates and returns the traffic measurements for all nodes on which a rollout step of one of `apps` is in its
+    /// observation period. Measurements for other apps are dropped.
     pub(crate) fn update<'a>(
         &mut self,
         fleet: &Fleet,

@@ -27,13 +27,11 @@ pub(crate) fn needs_correction(current: WallClockOffset, actual: WallClockOffset
 }
 
 /// This node's view of the fleet-wide monotonic clock: the newest timestamp of an applied log entry, plus the time
-/// elapsed since then on the local monotonic clock.
-///
-/// A new leader therefore continues from the previous leader's time, to within the replication delay of one entry. The
-/// clock starts at the first leader's wall-clock time, because older versions stamp entries with that: in a
-/// mixed-version cluster nothing jumps as long as the machines' clocks agree. It falls behind wall-clock time only
-/// while no node is running, so drains and bakes do not advance while the whole fleet is down. [`WallClockOffset`] converts
-/// it to wall-clock time for display.
+/// elapsed since then on the local monotonic clock. A new leader therefore continues from the previous leader's time,
+/// to within the replication delay of one entry. The clock starts at the first leader's wall-clock time, because older
+/// versions stamp entries with that: in a mixed-version cluster nothing jumps as long as the machines' clocks agree. It
+/// falls behind wall-clock time only while no node is running, so drain and rollout timers do not advance while the
+/// whole fleet is down. [`WallClockOffset`] converts it to wall-clock time for display.
 pub(crate) struct FleetClock {
     anchor: Mutex<Option<Anchor>>,
     wall: Box<dyn Fn() -> Timestamp + Send + Sync>,

@@ -2,7 +2,8 @@
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-/// Raises the soft limit to the hard limit and returns the limit in effect, or `None` if it cannot be read.
+/// Raises the soft limit on open file descriptors to the hard limit and returns the limit in effect, or `None` if it
+/// cannot be read.
 pub(crate) fn raise_nofile() -> Option<u64> {
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).ok()?;
     Some(setrlimit(Resource::RLIMIT_NOFILE, hard, hard).map_or(soft, |()| hard))

@@ -6,9 +6,8 @@ use anyhow::{Context as _, anyhow, bail};
 use bytes::Bytes;
 use flotilla_proxy::upstream::one_shot;
 use http::{HeaderValue, Request, Response, Uri, header};
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::{body::Body, client::conn::http1};
-use hyper_util::rt::TokioIo;
+use http_body_util::Full;
+use hyper::body::Body;
 use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -33,7 +32,7 @@ pub struct Remote {
 pub enum Roots {
     /// The system's trust store.
     System,
-    /// The CAs in this PEM file.
+    /// Trust the CA certificates in this PEM file when verifying the server.
     File(PathBuf),
 }
 
@@ -58,7 +57,7 @@ impl Remote {
         })
     }
 
-    /// Returns `HOST:PORT`.
+    /// Returns the remote server's authority, as `HOST:PORT`.
     pub(crate) fn authority(&self) -> String {
         match self.host.contains(':') {
             true => format!("[{}]:{}", self.host, self.port),

@@ -18,7 +18,7 @@ use tonic::transport::server::TcpIncoming;
 /// Listening sockets, keyed by the address passed to `listen`.
 #[derive(Default)]
 struct Sockets {
-    /// Duplicates of the sockets in use.
+    /// Duplicated file descriptors of the listening sockets in use, kept for a hot restart.
     open: BTreeMap<SocketAddr, OwnedFd>,
     /// Sockets inherited from the previous process that no listener has claimed yet.
     inherited: BTreeMap<SocketAddr, OwnedFd>,

@@ -256,8 +256,8 @@ impl Node {
         self.begin_rejoin(&identity, destination).await
     }
 
-    /// Records the rejoin on disk and starts it. If that write fails, the node keeps serving, and checks its store
-    /// again when it reopens.
+    /// Records on disk that the node rejoins the cluster under a new id, and starts the rejoin. If that write fails,
+    /// the node keeps serving, and checks its Raft store again when the store reopens.
     async fn begin_rejoin(&mut self, identity: &Identity, destination: Destination) -> anyhow::Result<()> {
         match Rejoin::begin(&self.shared.config.data_dir, identity, destination) {
             Ok(rejoin) => self.rejoin_with_new_id(rejoin).await,

@@ -30,14 +30,14 @@ use crate::{
     telemetry::{metrics::Exporter, otlp, traffic_history},
 };
 
-/// Time between two checks of a disk that cannot take a new store.
+/// Interval between disk checks while the disk is too full or otherwise unable to hold a new Raft store.
 const DISK_RETRY: Duration = Duration::from_secs(2);
 /// Free space that creating a store needs.
 const NEW_STORE_BYTES: u64 = 4 << 20;
 
-/// What a node knows without its store.
+/// The local state that a node can read without opening its Raft store.
 struct LocalState {
-    /// `None` if the node has no store.
+    /// The node's cluster identity; `None` if the node has no Raft store.
     identity: Option<Identity>,
     /// A rejoin that has started but not finished.
     rejoin: Option<Rejoin>,
@@ -119,8 +119,8 @@ impl Node {
         }
     }
 
-    /// Restores the local state (step 1 of the start sequence). It must run before any agent, which could not decrypt
-    /// certificates and secrets otherwise.
+    /// Restores the node's identity, last known good state and node key at startup. It must run before the agent
+    /// configures the proxy, because certificates and secrets cannot be decrypted without that key.
     fn restore(&self, handed_over: Option<LastKnownGood>) -> anyhow::Result<LocalState> {
         let config = &self.shared.config;
         let state = LocalState::read(config, handed_over)?;
@@ -157,7 +157,8 @@ impl Node {
         Ok(())
     }
 
-    /// Runs the whole start sequence.
+    /// Runs the node's whole startup sequence: restores local state, serves the last known good state, opens the
+    /// cluster port and the Raft store, and starts the admin port and the remaining tasks.
     async fn open(&mut self, handed_over: Option<LastKnownGood>) -> anyhow::Result<()> {
         let (shared, config, stop) = (self.shared.clone(), self.shared.config.clone(), self.stop.clone());
         let is_upgrade = handed_over.is_some();
@@ -238,7 +239,7 @@ impl Node {
 fn check_disk(config: &Config) -> anyhow::Result<()> {
     data_dir::prepare(&config.data_dir)?;
     let has_space =
-        StoreStatus::absent(&config.data_dir, &disk::store_options(&config)).has_space_for(NEW_STORE_BYTES);
+        StoreStatus::absent(&config.data_dir, &disk::store_options(config)).has_space_for(NEW_STORE_BYTES);
     anyhow::ensure!(has_space, "the disk of {} is full", config.data_dir.display());
     Ok(())
 }

@@ -52,8 +52,8 @@ pub(crate) const TAKE_OVER_FLAG: &str = "--take-over";
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the new process may take to prepare the generations that this one serves.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How much longer than the new process this one waits for the preparation, so that the new process can report why it
-/// timed out.
+/// How much longer the old process of a binary upgrade waits than the new process's own timeout for preparing the apps,
+/// so that the new process can report why it timed out.
 const PREPARE_GRACE: Duration = Duration::from_secs(5);
 /// How long the new process may take to open the store and start serving. The node is not a Raft member meanwhile.
 const HANDOFF_TIMEOUT: Duration = Duration::from_secs(30);
@@ -63,11 +63,12 @@ const STOP_TASKS_TIMEOUT: Duration = Duration::from_millis(250);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// State of the node's upgrades.
+/// State of the node's binary upgrades (hot restarts).
 pub(super) struct UpgradeState {
     /// The path by which the binary was started, with symbolic links unresolved. It may point to another file by now.
     program: PathBuf,
-    /// The node's first process, which stays for the node's lifetime regardless of which process serves.
+    /// Process id of the supervisor: the node's first process, which keeps running across binary upgrades regardless of
+    /// which process serves traffic.
     supervisor: Pid,
     is_in_progress: bool,
     /// Whether this process is taking over from another one, which reopens the store if this one cannot use it.
@@ -82,7 +83,7 @@ pub(super) enum UpgradeEvent {
     Prepared(control_socket::UpgradeRequest, Result<NewProcess, String>),
 }
 
-/// The process that will take over.
+/// The new process that will take over from this one in a binary upgrade.
 pub(super) struct NewProcess {
     process: Child,
     channel: IpcChannel,
@@ -91,7 +92,8 @@ pub(super) struct NewProcess {
 }
 
 impl UpgradeState {
-    /// `supervisor` is the node's first process, or `None` if that is this one.
+    /// Creates the state for binary upgrades. `supervisor` is the id of the node's first process, or `None` if the
+    /// current process is the first.
     pub(super) fn new(supervisor: Option<Pid>) -> Self {
         let (events, incoming) = mpsc::channel(4);
         let supervisor = supervisor.unwrap_or_else(Pid::this);
@@ -103,7 +105,7 @@ impl UpgradeState {
         self.events.clone()
     }
 
-    /// Waits for the next event. Cancel-safe: no event is lost.
+    /// Waits for the next binary upgrade event. Cancel-safe: no event is lost.
     pub(super) async fn next_event(&mut self) -> UpgradeEvent {
         self.incoming.recv().await.expect("`self` holds a sender")
     }
@@ -219,8 +221,8 @@ impl Node {
         })
     }
 
-    /// Hands the sockets and the store over to the new process. After an inner error, this process has its store and
-    /// its tasks again.
+    /// Hands the listening sockets and the Raft store over to the new process of a binary upgrade. If the inner result
+    /// is an error, the handover has failed, and this process has reopened its store and restarted its tasks.
     async fn hand_over(&mut self, new_process: NewProcess) -> anyhow::Result<Result<NewProcess, String>> {
         let started = Instant::now();
         // One set of sockets for the new process, and one for this process in case it has to resume.

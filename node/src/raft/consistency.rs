@@ -46,7 +46,7 @@ const DIGEST_PAUSE_FACTOR: u32 = 20;
 #[derive(Default)]
 pub(crate) struct Consistency {
     state: Mutex<State>,
-    /// Starts the next check early.
+    /// Wakes the consistency checker so that it runs the next check early.
     wake: Notify,
 }
 
@@ -57,9 +57,9 @@ struct State {
     differences: BTreeMap<NodeId, Difference>,
     digest: Option<v1::StateDigest>,
     next_digest: Option<Instant>,
-    /// Whether this replica has had a leader at one of its checks.
+    /// Whether this replica has had a known leader during any of its consistency checks.
     had_leader: bool,
-    /// The last decision; `None` before the first check.
+    /// The decision of the last consistency check; `None` before the first check.
     decision: Option<Decision>,
 }
 
@@ -111,7 +111,8 @@ impl Consistency {
         self.wake.notify_one();
     }
 
-    /// Stores a decision, logs changes to the alarms, and returns the decision's action.
+    /// Stores the result of a consistency check, logs changes to its alarms, and returns the action that this node must
+    /// take.
     fn record(&self, decision: Decision) -> Action {
         let mut state = self.state();
         let previous_alarms = state.decision.take().map(|before| before.alarms).unwrap_or_default();
@@ -142,7 +143,8 @@ pub(crate) async fn check_at_start(replica: &Replica, transport: &impl Transport
     }
 }
 
-/// Checks regularly, and returns the first action that ends this replica's membership.
+/// Runs consistency checks periodically, and returns the first resulting action that ends this replica's cluster
+/// membership.
 pub(crate) async fn watch(replica: &Replica, transport: &impl Transport) -> Action {
     loop {
         let is_urgent = elections::is_voter(replica, replica.me()) || replica.consistency.is_stale();
@@ -159,8 +161,8 @@ pub(crate) async fn watch(replica: &Replica, transport: &impl Transport) -> Acti
     }
 }
 
-/// Runs one consistency check. A rejoin sets the store aside, so it requires a second poll in which the leader has
-/// confirmed its quorum.
+/// Runs one consistency check against the other nodes. Rejoining under a new id abandons the Raft store, so that action
+/// requires a second poll in which the leader has confirmed its quorum.
 async fn check(replica: &Replica, transport: &impl Transport, phase: poll::Phase) -> Action {
     let view = poll::collect_view(replica, transport, phase, poll::Leadership::Assumed).await;
     let mut action = replica.consistency.record(decide::decide(&view));

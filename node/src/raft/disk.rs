@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The state of a node's data disk, as reported to the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DiskStatus {
-    /// Human-readable description of the problem; empty if there is none.
+    /// Human-readable description of the data disk's problem; empty if there is none.
     pub(crate) problem: String,
     /// Whether the node cannot store changes because of its disk. It keeps serving its current state.
     pub(crate) is_unwritable: bool,

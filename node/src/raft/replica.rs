@@ -56,7 +56,8 @@ pub(crate) struct Replica {
     pub(crate) liveness: Arc<Liveness>,
     /// A random id that changes with every start of the process.
     pub(crate) incarnation: u64,
-    /// The highest progress observed for each voter, which it checks its store against after a restart.
+    /// The highest committed log index that each voter is known to have stored. After a restart, a voter compares its
+    /// store with this index to detect lost entries.
     pub(crate) progress: Progress,
     /// The results of the consistency checks between this replica and the others.
     pub(crate) consistency: Consistency,
@@ -131,7 +132,7 @@ impl Replica {
         let raft =
             Raft::new(identity.node, raft_config(config)?, network, NullLogStore::default(), state_machine)
                 .await?;
-        let status = StoreStatus::absent(&config.data_dir, &disk::store_options(&config));
+        let status = StoreStatus::absent(&config.data_dir, &disk::store_options(config));
         let store_error = Some(reason);
         let parts = StoreParts {
             identity,
@@ -207,7 +208,8 @@ impl Replica {
         self.clock.now()
     }
 
-    /// Reads the clocks by which certificates and invitations expire.
+    /// Reads the wall clock and the fleet's monotonic clock, by which certificates and invitations to join the cluster
+    /// expire.
     pub(crate) fn clocks(&self) -> Clocks {
         Clocks { wall: clock::now(), fleet: self.now() }
     }

@@ -5,8 +5,8 @@ use flotilla_proxy::certificate::select::Kind;
 use flotilla_raft_store::{Fleet, Origin};
 use flotilla_spec::{AppName, AppSpec, Listen};
 
-/// Suffix for the name of an internal certificate whose host name is taken by another kind of certificate. It is not
-/// valid in the name of an import.
+/// Suffix for the stored name of a certificate from the internal CA when an ACME or imported certificate already uses
+/// the host name. The suffix is not allowed in names of imported certificates.
 pub(crate) const INTERNAL_SUFFIX: &str = "~internal";
 
 /// The host of a certificate that the fleet stores under this name.
@@ -34,7 +34,8 @@ pub(crate) fn client_identity(app: &AppName) -> String {
     format!("{app}.app.internal")
 }
 
-/// The hosts that the fleet gets certificates for: one group for each listener, and one for the app's identity.
+/// Returns the groups of hosts for which the fleet obtains an app's certificates: one for each listener, and one for
+/// the client certificate that the app presents to its targets.
 pub(crate) fn host_groups(spec: &AppSpec) -> impl Iterator<Item = (Vec<String>, Origin)> + '_ {
     let listeners = spec
         .listen

@@ -17,8 +17,8 @@ use super::{
 };
 use crate::{config::Config, host::clock};
 
-/// File that holds the security state for the cluster's first command, in case the first node stops before it writes
-/// that command.
+/// File that holds the initial CA, keys and users for the cluster's first Raft log entry, in case the first node stops
+/// before it writes that entry.
 const BOOTSTRAP_FILE: &str = "founding.json";
 /// Name of the first user of a cluster.
 const FIRST_USER: &str = "admin";
@@ -31,7 +31,8 @@ pub(crate) struct BootstrapAdmin {
     pub(crate) join_window: Duration,
 }
 
-/// The certificates and invitations that are returned to the user who bootstraps a cluster.
+/// The certificates, and the addresses allowed to join without a token, that are returned to the user who bootstraps a
+/// cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BootstrapResult {
     pub(crate) ca_certificate: Vec<u8>,

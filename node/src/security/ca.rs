@@ -85,7 +85,7 @@ pub(crate) fn rotate(
     Ok(next)
 }
 
-/// Issues a certificate for the CA `subject` from another CA, so that clients of that one trust both.
+/// Cross-signs the CA `subject` with another CA, so that clients that trust the signing CA trust both.
 pub(crate) fn cross_sign(
     subject: &ClusterCa,
     data_key: &DataKey,

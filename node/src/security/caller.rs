@@ -18,7 +18,8 @@ use super::{
 pub(crate) struct ConnectionInfo {
     pub(crate) remote: SocketAddr,
     pub(crate) credentials: ClientCredentials,
-    /// Not looked up if the certificate identifies the caller.
+    /// The local process or user that opened the connection, if any. It is not looked up if the client certificate
+    /// identifies the caller.
     pub(crate) origin: Origin,
 }
 
@@ -49,7 +50,7 @@ pub(crate) enum ClientCredentials {
 pub(crate) struct Principal {
     pub(crate) caller: Caller,
     pub(crate) from: IpAddr,
-    /// Whether the call comes from the machine of the node.
+    /// Whether the API call comes from the machine on which the node runs.
     pub(crate) is_here: bool,
     pub(crate) key: Option<KeyDigest>,
 }
@@ -76,7 +77,8 @@ impl fmt::Display for Principal {
 pub(crate) enum Caller {
     /// Any caller of an insecure cluster, or of a node without a cluster. Callers are not authenticated then.
     Anyone,
-    /// Root or the user of the node, by uid, on the node's own machine. Both could read the node's key anyway.
+    /// A local caller, identified by uid, that is root or the user that the node runs as. Both could read the node's
+    /// private key anyway.
     Machine(u32),
     /// A member of the cluster; `None` if it is not in this node's cluster state yet.
     Node(Option<NodeId>),
@@ -127,8 +129,8 @@ pub(crate) enum AuthError {
     Presence,
 }
 
-/// The current time on the wall clock and on the fleet clock. Certificates expire by the wall clock, and invitations by
-/// whichever clock reaches their expiry first.
+/// The current time on the wall clock and on the cluster's replicated clock. Certificates expire by the wall clock, and
+/// invitation tokens by whichever clock reaches their expiry first.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Clocks {
     pub(crate) wall: Timestamp,

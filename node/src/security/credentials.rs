@@ -60,7 +60,7 @@ impl Credentials {
         self.identity.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// This node's identity, for an API call that a secured cluster can only serve with it.
+    /// Returns this node's key and certificates for an API call that needs them; fails if the node has none.
     pub(crate) fn require_identity(&self) -> Result<Arc<Identity>, ApiError> {
         self.identity().ok_or(ApiError::Starting)
     }
@@ -291,7 +291,8 @@ fn ca_certificates(trust: &Trust) -> (Vec<Blob>, Blob) {
     (cas, trust.authorities.last().map(|newest| newest.cross.clone()).unwrap_or_default())
 }
 
-/// The certificates that let clients of the clusters that this one was restored from verify its nodes.
+/// The certificate chains with which clients can verify this cluster's nodes if they still trust an earlier cluster,
+/// from whose backup this one was restored.
 fn predecessor_chains(trust: &Trust) -> Vec<Blob> {
     trust.predecessors.iter().flat_map(|old| &old.chain).cloned().collect()
 }

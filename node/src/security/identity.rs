@@ -47,7 +47,8 @@ pub(crate) struct Certificates {
     /// The newest CA's certificate, cross-signed by the previous CA (X.509, DER). Empty if there was no previous CA.
     #[serde(default)]
     pub(crate) cross: Blob,
-    /// The chains for clients of the clusters that this one was restored from (X.509, DER). Presented, never trusted.
+    /// Certificate chains (X.509, DER) for clients that still trust an earlier cluster, from whose backup this one was
+    /// restored. The node presents them, but never trusts them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) predecessors: Vec<Blob>,
 }
@@ -162,7 +163,8 @@ impl Identity {
         Self::new(Arc::new(secret), certificates, members).map(Some)
     }
 
-    /// The pins of the former CAs by which a token can still verify this node.
+    /// The fingerprints of the former CAs against which this node's certificate chain still verifies, in the form that
+    /// tokens use to pin a CA.
     pub(crate) fn verifying_pins(&self) -> Vec<String> {
         let Certificates { own, authorities, cross, predecessors } = &self.certificates;
         let der = |blob: &Blob| CertificateDer::from(blob.0.clone());

@@ -17,20 +17,22 @@ use super::{
     processes,
 };
 
-/// Limits the threads that search the process table. Further connections wait.
+/// Limits how many threads search the process table for the owner of a client socket at once. Further connections wait.
 static SEARCHES: Semaphore = Semaphore::const_new(4);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// Another machine, or a socket that has been closed.
+    /// The connection comes from another machine, or its client socket has been closed.
     Unknown,
-    /// A program of this user on this machine, which is not a node.
+    /// The connection comes from a local process with this uid that is not a node.
     Program(u32),
-    /// A node of this user on this machine, calling on its own behalf.
+    /// The connection comes from a local node that runs under this uid and calls on its own behalf, not for a proxied
+    /// client.
     Peer(u32),
-    /// A data plane on this machine.
+    /// The connection was opened by the data plane of a proxy on this machine.
     Proxied,
-    /// A node on this machine that has not marked the socket, such as one of version 0.2.
+    /// The connection comes from a local node that has not marked the socket as proxied or peer traffic, such as a node
+    /// of version 0.2.
     Unmarked,
 }
 

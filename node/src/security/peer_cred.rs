@@ -19,7 +19,7 @@ const REQUEST_LEN: usize = HEADER_LEN + 56;
 /// The netlink message type of socket requests and responses.
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const ESTABLISHED: u8 = 1;
-/// Length of a response up to its attributes.
+/// Length in bytes of a netlink sock_diag response, excluding its attributes.
 const RESPONSE_LEN: usize = HEADER_LEN + 72;
 /// The netlink attribute that holds the socket options.
 const INET_DIAG_SOCKOPT: u16 = 22;

@@ -92,7 +92,7 @@ impl RateLimiter {
         Self { per_second, window: Mutex::new(None) }
     }
 
-    /// Whether the address has reached its limit in the current window.
+    /// Whether a client address has reached its rate limit in the current one-second window.
     pub(crate) fn is_exhausted(&self, from: IpAddr) -> bool {
         self.with_count(from, |count| *count >= self.per_second)
     }

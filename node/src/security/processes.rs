@@ -27,7 +27,8 @@ struct Stat {
 /// The processes of one user.
 struct Processes {
     stats: BTreeMap<u32, Stat>,
-    /// For the processes that were inspected so far: when their control plane started, if they have one.
+    /// The start time of the control plane thread of each process inspected so far, by pid; `None` for a process
+    /// without one.
     control_planes: BTreeMap<u32, Option<u64>>,
 }
 

@@ -37,8 +37,8 @@ pub(crate) fn set_recipient(fleet: &Fleet, text: &str) -> Result<Change, Status>
     Ok(Change::Trust(TrustChange::SetRecoveryKey { recipient: recipient.to_string() }))
 }
 
-/// Whether a key exchange with the recipient succeeds. age accepts low-order points (RFC 7748 §6.1) and panics when it
-/// encrypts to one, which would break every later backup.
+/// Whether a key exchange with an `age` public key succeeds. The `age` library accepts low-order points (RFC 7748 §6.1)
+/// and panics when it encrypts to one, which would break every later backup.
 fn is_usable(recipient: &Recipient) -> bool {
     // age does not expose the point, so it is taken from the Bech32 form (BIP 173): 5 bits per character after `age1`.
     const ALPHABET: &str = "qpzry9x8gf2tvdw0s3jn54khce6mua7l";
@@ -51,7 +51,8 @@ fn is_usable(recipient: &Recipient) -> bool {
     X25519.start().and_then(|exchange| exchange.complete(&point)).is_ok()
 }
 
-/// The data key of `fleet` as an age file for `recipient`, bound to `body`, the encoded fleet of a backup.
+/// Encrypts the data key of `fleet` to `recipient` in the `age` file format, and binds it to `body`, the encoded
+/// cluster state in a backup.
 pub(crate) fn encrypt_data_key(
     credentials: &Credentials,
     fleet: &Fleet,
@@ -71,7 +72,7 @@ fn require_secured(fleet: &Fleet) -> Result<&Trust, Status> {
     })
 }
 
-/// The data keys that are available to a restore.
+/// The data encryption keys that are available when a backup is restored.
 #[derive(Default)]
 pub(crate) struct Keyring {
     /// The data key of this cluster; `None` if it is insecure.
@@ -81,7 +82,8 @@ pub(crate) struct Keyring {
 }
 
 impl Keyring {
-    /// `key` is the decrypted key of `backup`, if the caller has the recovery key.
+    /// Collects the data encryption keys for restoring `backup`. `key` is the backup's decrypted key, if the caller has
+    /// the recovery key.
     pub(crate) fn new(
         credentials: &Credentials,
         fleet: &Fleet,
@@ -115,7 +117,7 @@ impl Keyring {
         Some(self.cluster.as_ref()?.seal(&self.open(sealed)?))
     }
 
-    /// Whether two sealed values are known to have different contents.
+    /// Whether two encrypted values are known to have different plaintexts.
     pub(crate) fn differ(&self, one: &Blob, other: &Blob) -> bool {
         one != other && self.open(one).zip(self.open(other)).is_some_and(|(one, other)| one != other)
     }

@@ -15,7 +15,7 @@ const NONCE_BYTES: usize = 24;
 /// The key that encrypts and decrypts the secrets of a cluster, together with its predecessors.
 #[derive(Clone)]
 pub(crate) struct DataKey {
-    /// The current key, which encrypts all new values.
+    /// The current data encryption key, which encrypts all new values.
     newest: [u8; 32],
     /// Earlier keys, newest first. They are kept to decrypt older values.
     former: Vec<[u8; 32]>,

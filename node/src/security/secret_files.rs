@@ -36,10 +36,10 @@ pub(crate) struct DecryptedSecrets {
 type Certificates = OrdMap<String, Arc<Certificate>>;
 
 struct DecryptedState {
-    /// The input of the last decryption, whether or not it succeeded.
+    /// The encrypted secrets and certificates that were last passed to decryption, whether or not it succeeded.
     source: Option<(Arc<Trust>, Certificates)>,
     secrets: Directory,
-    /// The certificates that the store has.
+    /// The certificates that are currently loaded in the data plane's certificate store.
     certificates: Certificates,
 }
 

@@ -22,11 +22,12 @@ static BAD_TOKEN_LIMITER: RateLimiter = RateLimiter::new(10);
 const UNTIL: &str = " (until ";
 const PIN: &str = ", CA ";
 
-/// The parts of [`Invitation::by`]. Invitations of version 0.2 have only an issuer.
+/// The parsed form of [`Invitation::by`]: who issued an invitation, and the CA that its token pins. Invitations of
+/// version 0.2 have only an issuer.
 pub(crate) struct IssuerNote<'a> {
     pub(crate) issuer: &'a str,
     expires: Option<Timestamp>,
-    /// See [`Token::pin_of`].
+    /// The fingerprint of the CA certificate that the invitation's token pins; see [`Token::pin_of`].
     pub(crate) pin: Option<&'a str>,
 }
 

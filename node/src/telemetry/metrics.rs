@@ -54,7 +54,7 @@ impl MetricReading {
         self.key.labels().find(|label| label.key() == name).map(metrics::Label::value)
     }
 
-    /// The value as an integer count.
+    /// The value of the metric as an integer count.
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is a count")]
     pub(crate) fn count(&self) -> u64 {
         self.value.max(0.0) as u64

@@ -28,7 +28,7 @@ use client::{CollectorClient, ExportError, OtlpRequest, PartialSuccess};
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for an export request once the node is stopping.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
-/// The delay before each retry.
+/// The delay before each retry of a failed OTLP export request.
 const RETRY_DELAYS: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(2), Duration::from_secs(4)];
 /// How long traces are batched for one export request.
 const BATCH_DELAY: Duration = Duration::from_secs(1);

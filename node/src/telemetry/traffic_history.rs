@@ -16,13 +16,13 @@ use tokio::time::sleep;
 use crate::host::clock;
 
 pub(crate) const STEP_MS: u32 = 5_000;
-/// Number of steps to keep: five minutes.
+/// Number of five-second sampling intervals of traffic history to keep: five minutes in total.
 const STEPS_MAX: usize = 60;
-/// Maximum number of apps recorded per step. The busiest ones are kept.
+/// Maximum number of apps whose traffic is recorded per sampling interval. The busiest ones are kept.
 const APPS_MAX: usize = 1_000;
 pub(crate) const BUCKETS: usize = LATENCY_BUCKETS.len() + 1;
 
-/// The traffic of one app in one step.
+/// The traffic statistics of one app in one sampling interval.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StepStats {
     pub(crate) requests: u64,
@@ -31,14 +31,15 @@ pub(crate) struct StepStats {
     pub(crate) latency: [u64; BUCKETS],
 }
 
-/// Traffic per app by step number. Steps are numbered from the Unix epoch.
+/// Traffic per app, keyed by sampling interval. Intervals are numbered from the Unix epoch.
 pub(crate) type Steps = BTreeMap<u64, BTreeMap<AppName, StepStats>>;
 
 #[derive(Default)]
 pub(crate) struct TrafficHistory(Mutex<VecDeque<(u64, BTreeMap<AppName, StepStats>)>>);
 
 impl TrafficHistory {
-    /// Returns the steps after step number `after`, for the node that aggregates the traffic of all nodes.
+    /// Returns the traffic of the sampling intervals after interval number `after`, for the node that aggregates the
+    /// traffic of all nodes.
     pub(crate) fn steps_after(&self, after: u64) -> TrafficReply {
         let history = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let steps: Steps = history.iter().filter(|(step, _)| *step > after).cloned().collect();
@@ -61,7 +62,7 @@ pub(crate) fn current_step(now_ms: u64) -> (u64, Duration) {
     (now_ms / length, Duration::from_millis(length - now_ms % length))
 }
 
-/// Records one step after another until the node stops.
+/// Records each app's traffic once per sampling interval until the node stops.
 pub(crate) async fn run(
     history: Arc<TrafficHistory>,
     read_stats: impl Fn() -> StatsByGeneration,
@@ -106,8 +107,8 @@ fn delta(before: &StatsByGeneration, now: &StatsByGeneration) -> BTreeMap<AppNam
     apps
 }
 
-/// Converts steps to protobuf. With `raw`, includes the latency buckets instead of the p99, so that the traffic of
-/// several nodes can be summed. Performs no I/O.
+/// Converts the traffic history to protobuf. With `raw`, includes the latency buckets instead of the p99, so that the
+/// traffic of several nodes can be summed. Performs no I/O.
 pub(crate) fn steps_to_pb(steps: &Steps, raw: bool) -> Vec<AppTraffic> {
     let mut apps: BTreeMap<&AppName, AppTraffic> = BTreeMap::new();
     for (&step, counts) in steps {
@@ -125,7 +126,8 @@ pub(crate) fn steps_to_pb(steps: &Steps, raw: bool) -> Vec<AppTraffic> {
     apps.into_iter().map(|(app, traffic)| AppTraffic { app: app.to_string(), ..traffic }).collect()
 }
 
-/// Adds the traffic that a node has reported to `steps`. Malformed entries are skipped. Performs no I/O.
+/// Adds the traffic that a node has reported to the per-interval totals in `steps`. Malformed entries are skipped.
+/// Performs no I/O.
 pub(crate) fn merge(steps: &mut Steps, traffic: &[AppTraffic]) {
     for traffic in traffic {
         let Ok(app) = AppName::parse(&traffic.app) else { continue };

@@ -49,7 +49,8 @@ pub(super) mod wire {
         pub(crate) trust: Option<Vec<u8>>,
         #[prost(message, repeated, tag = "41")]
         pub(crate) audit: Vec<Audit>,
-        /// Recoveries, replaced members and alarms as JSON; absent if there were none.
+        /// The records of disaster recoveries, replaced members and data loss alarms, as JSON; absent if there were
+        /// none.
         #[prost(bytes = "vec", optional, tag = "42")]
         pub(crate) recovery: Option<Vec<u8>>,
         /// Teams and what they own as JSON; absent if there are none.
@@ -206,7 +207,8 @@ pub(super) mod wire {
         pub(crate) rolled_back_to: Option<u64>,
         #[prost(enumeration = "RolloutState", optional, tag = "5")]
         pub(crate) outcome: Option<i32>,
-        /// App spec as canonical JSON, only in an entry without a generation.
+        /// App spec as canonical JSON. Only present in a version history entry that has no generation to look the spec
+        /// up in.
         #[prost(bytes = "vec", optional, tag = "60")]
         pub(crate) spec: Option<Vec<u8>>,
     }

@@ -21,7 +21,7 @@ pub(super) mod wire {
         pub(crate) kind: Option<Kind>,
     }
 
-    /// Reply tags start at 1, rejection tags at 11.
+    /// The result of a command in protobuf form: a reply (field tags from 1) or a rejection (field tags from 11).
     #[derive(Clone, PartialEq, Oneof)]
     pub(crate) enum Kind {
         #[prost(message, tag = "1")]

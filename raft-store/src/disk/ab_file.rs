@@ -22,14 +22,14 @@ use prost::Message;
 
 const SLOT_BYTES: usize = 4_096;
 const MAGIC: &[u8; 4] = b"flot";
-/// Size of a slot's header in bytes: magic, format, CRC, length, sequence.
+/// Size in bytes of the header of each record file: magic, format, CRC, length, sequence number.
 const HEADER_BYTES: usize = 4 + 1 + 4 + 4 + 8;
 
 #[derive(Debug)]
 pub(super) struct AbFile<R> {
     files: [File; 2],
     sequence: u64,
-    /// Index of the slot that `put` writes to.
+    /// Index of the file, of the two that store the record, that `put` writes to.
     write_slot: usize,
     format: u8,
     record: PhantomData<R>,
@@ -37,7 +37,7 @@ pub(super) struct AbFile<R> {
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SlotError {
-    /// Neither file exists.
+    /// Neither of the two files that store the record exists.
     #[error("neither {0} nor its second copy exists")]
     Absent(PathBuf),
     #[error("neither {0} nor its second copy contains a valid record")]
@@ -51,7 +51,7 @@ pub(super) enum SlotError {
 }
 
 impl<R: Message + Default> AbFile<R> {
-    /// Creates both files with `record` and syncs them. The caller syncs the directory.
+    /// Creates the two redundant files that store `record`, and syncs them. The caller syncs the directory.
     pub(super) fn create(dir: &Path, name: &str, format: u8, record: &R) -> Result<Self, SlotError> {
         let create_file =
             |path: PathBuf| OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path);
@@ -65,13 +65,13 @@ impl<R: Message + Default> AbFile<R> {
         Ok(slots)
     }
 
-    /// Reads the newest valid record. Writes nothing, so it needs no lock.
+    /// Reads the newest valid record from its two redundant files. Writes nothing, so it needs no lock.
     pub(super) fn read(dir: &Path, name: &str, format: u8) -> Result<R, SlotError> {
         let (_, _, record) = read_newest(&paths(dir, name), format)?;
         Ok(record)
     }
 
-    /// Opens the slots for writing, and repairs a damaged or missing one.
+    /// Opens the two redundant files of a record for writing, and repairs a damaged or missing one.
     pub(super) fn open(dir: &Path, name: &str, format: u8) -> Result<(Self, R), SlotError> {
         let paths = paths(dir, name);
         let (slot, sequence, record) = read_newest(&paths, format)?;
@@ -87,7 +87,8 @@ impl<R: Message + Default> AbFile<R> {
         Ok((slots, record))
     }
 
-    /// Writes a record to both slots, one after the other; it is durable in both when the function returns.
+    /// Writes a record to both of its redundant files, one after the other; it is durable in both when the function
+    /// returns.
     pub(super) fn save_both(&mut self, record: &R) -> Result<(), SlotError> {
         self.sequence += 1;
         for slot in [self.write_slot, 1 - self.write_slot] {
@@ -103,7 +104,7 @@ impl<R: Message + Default> AbFile<R> {
         self.write(self.write_slot, record)
     }
 
-    /// Makes the last `put` durable.
+    /// Fsyncs the record that was last written with `put`, making it durable.
     pub(super) fn sync(&mut self) -> Result<(), SlotError> {
         self.files[self.write_slot].sync_data()?;
         self.write_slot = 1 - self.write_slot;
@@ -166,8 +167,8 @@ fn encode(format: u8, sequence: u64, body: &[u8]) -> Result<Vec<u8>, SlotError> 
     Ok(bytes)
 }
 
-/// Decodes a slot's format, sequence number and body; `None` if it is corrupt. The framing is the same in all formats,
-/// so an older binary can distinguish a newer format from corruption.
+/// Decodes the format, sequence number and body of a record file; `None` if it is corrupt. The framing is the same in
+/// all formats, so an older binary can distinguish a newer format from corruption.
 fn decode(bytes: &[u8]) -> Option<(u8, u64, &[u8])> {
     if bytes.len() != SLOT_BYTES || &bytes[..4] != MAGIC {
         return None;
@@ -179,7 +180,7 @@ fn decode(bytes: &[u8]) -> Option<(u8, u64, &[u8])> {
     (stored == checksum(bytes)).then_some((bytes[4], sequence, body))
 }
 
-/// CRC of the whole slot except for the checksum itself.
+/// CRC of a whole record file, except for the checksum itself.
 fn checksum(slot: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&slot[..5]);

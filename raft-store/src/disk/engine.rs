@@ -26,7 +26,8 @@ use crate::{codec, types::LogId};
 
 const CACHE_BYTES: u64 = 32 << 20;
 const PURGED_KEY: &[u8] = b"purged";
-/// Key of the record that identifies the log's node. It is wrong or missing if the log was swapped or sled lost all data.
+/// The database key of the record that names the node that owns the Raft log. The record is wrong or missing if the log
+/// was swapped or sled lost all data.
 const OWNER_KEY: &[u8] = b"owner";
 /// Number of keys deleted per sled batch, give or take one entry.
 const DELETE_BATCH: usize = 1_024;
@@ -91,7 +92,8 @@ impl EngineWriter {
         self.engine.clone()
     }
 
-    /// Writes the owner record and syncs the files that sled created, so that they survive a power failure.
+    /// Writes the record that names the node that owns the Raft log, and syncs the files that sled created, so that
+    /// they survive a power failure.
     pub(crate) fn sync_creation(&self, dir: &Path, owner: &[u8]) -> Result<(), EngineError> {
         self.engine.db.insert(OWNER_KEY, owner)?;
         self.sync()?;
@@ -168,7 +170,7 @@ impl EngineWriter {
 }
 
 impl Engine {
-    /// Calls `visit` with each entry until it returns `false`.
+    /// Calls `visit` with each Raft log entry until `visit` returns `false`.
     pub(crate) fn for_each_entry(
         &self,
         indexes: Range<u64>,

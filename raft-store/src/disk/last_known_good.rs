@@ -47,7 +47,7 @@ pub struct LastKnownGood {
 pub struct LastKnownGoodFile {
     paths: [PathBuf; 2],
     sequence: u64,
-    /// Index in `paths` of the file that is written next.
+    /// Index in `paths` of the last known good state file that is written next.
     next_slot: usize,
     modules: ModuleFiles,
 }
@@ -90,7 +90,7 @@ impl LastKnownGoodFile {
         }
     }
 
-    /// Writes the state over the older of the two files, and syncs that file before returning.
+    /// Writes the last known good state over the older of its two files, and syncs that file before returning.
     pub fn write(&mut self, state: &LastKnownGood) -> io::Result<()> {
         let sequence = self.sequence + 1;
         let bytes = encode(sequence, &state.identity, &self.modules.store(&state.fleet)?);

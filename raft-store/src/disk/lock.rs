@@ -15,7 +15,8 @@ use super::OpenError;
 
 #[derive(Debug)]
 pub(crate) struct DirLock {
-    /// Declared before `_released`: fields are dropped in order, and the signal must follow the unlock.
+    /// The locked file. It is declared before `_released` because fields are dropped in order, and waiters must be
+    /// notified only after the unlock.
     _file: Flock<File>,
     _released: watch::Sender<()>,
 }

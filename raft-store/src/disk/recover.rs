@@ -67,7 +67,8 @@ impl Store {
         Ok(identity)
     }
 
-    /// Finishes a committed recovery, if there is one. Must be called before any other use of a data directory.
+    /// Finishes a disaster recovery that was committed but interrupted, if there is one. Must be called before any
+    /// other use of a data directory.
     pub fn finish_recovery(dir: &Path) -> Result<(), OpenError> {
         let committed = dir.join(COMMITTED_DIR);
         if !committed.is_dir() {

@@ -18,13 +18,13 @@ impl Store {
         Ok(move_store_aside(dir)?)
     }
 
-    /// Names of the stores that were set aside in `dir`, oldest first.
+    /// Names of the subdirectories of `dir` to which damaged or stale Raft stores were moved, oldest first.
     pub fn list_set_aside(dir: &Path) -> io::Result<Vec<String>> {
         Ok(store_numbers(dir)?.into_iter().map(|number| format!("{PREFIX}{number}")).collect())
     }
 
-    /// Reads the replicated state from a store that was set aside. Entries not known to be committed are applied too,
-    /// because a leader may have acknowledged them.
+    /// Reads the replicated state from a Raft store that was moved to a `lost-N` directory. Entries not known to be
+    /// committed are applied too, because a leader may have acknowledged them.
     pub async fn read_set_aside(store: &Path) -> Result<Fleet, OpenError> {
         Ok(replay(store, StoreOptions::default()).await?.fleet)
     }

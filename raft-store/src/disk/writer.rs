@@ -115,7 +115,7 @@ enum QueueItem {
         done: oneshot::Sender<Result<(), PoisonedError>>,
         _permit: OwnedSemaphorePermit,
     },
-    /// Signals that `purged`, `committed` or `purge_limit` has changed.
+    /// Wakes the log writer thread because the purged log id, the commit index or the purge limit has changed.
     Wake,
 }
 
@@ -127,7 +127,8 @@ pub(super) struct WriterResources {
     pub(super) mark: AbFile<MarkRecord>,
     pub(super) mark_record: MarkRecord,
     pub(super) on_fsync: Option<FsyncObserver>,
-    /// Declared last, so that the directory is unlocked only after all other fields are dropped.
+    /// The lock on the data directory. Declared last, so that the directory is unlocked only after all other fields are
+    /// dropped.
     pub(super) _lock: Arc<DirLock>,
 }
 
@@ -135,7 +136,8 @@ struct WriterThread {
     resources: WriterResources,
     state: Arc<WriterState>,
     entries_since_mark_sync: u64,
-    /// When the high-water mark first had unsynced changes; `None` if it is in sync.
+    /// Since when the record of the highest acknowledged log index has had changes that are not fsynced; `None` if it
+    /// has none.
     mark_dirty_since: Option<Instant>,
 }
 
@@ -314,7 +316,8 @@ impl WriterThread {
         self.run_or_poison(Self::update_mark).unwrap_or_default();
     }
 
-    /// Runs `write` unless the store is poisoned, and poisons it when `write` fails.
+    /// Runs `write` unless an earlier write has failed. If `write` fails, marks the store as failed, so that later
+    /// writes are rejected.
     fn run_or_poison(
         &mut self,
         write: impl FnOnce(&mut Self) -> Result<(), WriteError>,
@@ -396,7 +399,8 @@ impl WriterThread {
         Ok(())
     }
 
-    /// Updates the high-water mark, and syncs it when due. Runs after the acknowledgements, so it does not delay them.
+    /// Updates the record of the highest acknowledged log index, and fsyncs it when due. Runs after appends are
+    /// acknowledged, so it does not delay them.
     fn update_mark(&mut self) -> Result<(), WriteError> {
         let committed = self.state.view().committed;
         let before = self.resources.mark_record.committed.clone();

@@ -89,14 +89,14 @@ pub enum OrderChange {
         not_before: Timestamp,
         ends: bool,
     },
-    /// Like `Fail`, and also sets [`Order::first_failed_at`].
+    /// Records a failed ACME order attempt like `Fail`, and also sets [`Order::first_failed_at`].
     RecordFailure {
         host: String,
         problem: String,
         not_before: Timestamp,
         ends: bool,
     },
-    /// Requests an immediate renewal.
+    /// Requests the immediate renewal of a host's ACME certificate.
     Ask {
         host: String,
     },

@@ -24,7 +24,7 @@ pub struct App {
     pub spec: Arc<AppSpec>,
     /// Number of accepted changes to this app, starting at 1; `--if-version` is compared with it.
     pub version: u64,
-    /// The latest generation, created from `spec`.
+    /// The app's latest generation, created from its most recently applied spec.
     pub wanted: GenerationId,
     /// The generation that last completed a rollout; `None` until the first one has.
     pub serving: Option<GenerationId>,

@@ -36,7 +36,8 @@ pub enum Desired {
 /// The desired state, traffic share and ports of one generation on one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Assignment {
-    /// The desired state. It only advances, unless the generation is placed on the node again.
+    /// The desired state of a generation on a node. It only advances (prepare, serve, drain, remove), unless the
+    /// generation is placed on the node again.
     pub desired: Desired,
     /// The generation's share of the app's traffic on the node once it serves, 1 to 100 percent. It only increases.
     pub percent: u8,
@@ -44,7 +45,8 @@ pub struct Assignment {
     pub ports: Vec<u16>,
     /// Log index at which `desired`, `percent` or `ports` last changed. Node reports from before this index are stale.
     pub index: u64,
-    /// When `desired` last changed. The spec's `drain` timeout is measured from this time.
+    /// When the desired state of the generation on the node last changed. The spec's `drain` timeout is measured from
+    /// this time.
     pub since: Timestamp,
 }
 
@@ -52,9 +54,11 @@ pub struct Assignment {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Traffic {
     pub newest: GenerationId,
-    /// The share of `newest`, 1 to 100 percent; 100 if no other generation is serving.
+    /// The newest generation's share of the app's traffic on the node, 1 to 100 percent; 100 if no other generation is
+    /// serving.
     pub percent: u8,
-    /// The generation that takes the remaining traffic; `None` if `newest` takes all of it.
+    /// The generation that receives the traffic that the newest one does not; `None` if the newest one receives all of
+    /// it.
     pub rest: Option<GenerationId>,
 }
 
@@ -181,8 +185,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Assigns the app's serving generation to an additional node. No rollout gate applies, so the node serves as soon
-    /// as it is ready. A node that is still draining the generation keeps it, along with its ports.
+    /// Assigns the app's serving generation to an additional node. No canary analysis applies, so the node serves as
+    /// soon as it is ready. A node that is still draining the generation keeps it, along with its ports.
     pub(super) fn place(
         &mut self,
         at: LogPosition,
@@ -196,7 +200,8 @@ impl Fleet {
         self.add_assignment(at, node, app, generation, Desired::Serve)
     }
 
-    /// Like `place`, for the stable generation of an unfinished rollout.
+    /// Assigns an app to an additional node during an unfinished rollout, with the stable generation from which the
+    /// rollout started.
     pub(super) fn place_stable(
         &mut self,
         at: LogPosition,

@@ -34,7 +34,8 @@ pub enum BalancerKind {
     /// A balancer that runs a TCP check against a port on each node, which is open while the node serves the app.
     TcpCheck {
         port: u16,
-        /// Whether the port closes as soon as the node starts draining, rather than when it stops serving the app.
+        /// Whether the health check port closes as soon as the node starts draining, rather than when it stops serving
+        /// the app.
         closes_on_drain: bool,
     },
     /// Envoy, which subscribes to endpoints over xDS, on one port of each node.
@@ -52,7 +53,7 @@ pub enum BalancerKind {
 pub struct Haproxy {
     /// `host:port` of the runtime API, or the path of a Unix socket.
     pub address: String,
-    /// The node that connects to `address`; `None` means the leader.
+    /// The node that connects to HAProxy's runtime API; `None` means the leader.
     pub node: Option<NodeId>,
     /// Pattern for the names of backends, with `{app}` and `{port}`.
     pub backend: String,

@@ -69,7 +69,7 @@ pub enum CertificateChange {
     Remove {
         name: String,
     },
-    /// Changes the ACME state.
+    /// Changes the ACME issuer, account or orders.
     Order(OrderChange),
     /// Creates the internal CA. It can never be replaced, because clients trust it.
     Found(Root),

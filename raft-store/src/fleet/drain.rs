@@ -11,21 +11,21 @@ use crate::{Rejection, Reply};
 
 /// Default deadline of a drain.
 pub const DRAIN_DEADLINE: Duration = Duration::from_secs(300);
-/// Default time without new sessions after which a draining node counts as quiet. Longer than the health check interval
-/// of balancers.
+/// Default time without new sessions after which a draining node starts closing its connections. Longer than the health
+/// check interval of load balancers.
 pub const DRAIN_QUIET: Duration = Duration::from_secs(5);
 
 /// Progress and deadline of a node's drain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Drain {
     pub phase: DrainPhase,
-    /// When the phase began.
+    /// When the current phase of the node's drain began.
     pub since: Timestamp,
     /// When the drain began.
     pub started: Timestamp,
     /// When the sessions that are still open are force-closed.
     pub deadline: Timestamp,
-    /// How long the node must receive no new session before it counts as quiet.
+    /// How long a draining node must receive no new session before it starts closing its connections.
     pub quiet: Duration,
     /// Whether the node leaves the cluster when the drain is over.
     pub leaves: bool,
@@ -36,7 +36,8 @@ pub struct Drain {
 pub enum DrainPhase {
     /// Balancers are notified and other nodes take over, while this node keeps serving normally.
     LameDuck,
-    /// The balancers have confirmed the change, and the node waits for new sessions to stop arriving.
+    /// The load balancers have confirmed the removal of the draining node, which now waits for new sessions to stop
+    /// arriving.
     Quiet,
     /// Connections are closed gracefully, spread over time. New connections that still arrive are served.
     Draining,

@@ -18,14 +18,16 @@ pub struct EventId {
     pub time: Timestamp,
 }
 
-/// The changes in one fleet since its history forked from that of another.
+/// The changes in one copy of the cluster state since its history diverged from that of another copy.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct LostChanges {
-    /// Apps that were applied after the fork, and that are missing or have a different spec in the other fleet.
+    /// Apps that were applied after two copies of the cluster state diverged, and that are missing or have a different
+    /// spec in the other copy.
     pub specs: Vec<Arc<AppSpec>>,
-    /// Apps that were deleted after the fork, and that still exist in the other fleet.
+    /// Apps that were deleted after two copies of the cluster state diverged, and that still exist in the other copy.
     pub deleted: Vec<AppName>,
-    /// The events after the fork, oldest first. They describe the changes to things other than specs.
+    /// The events since two copies of the cluster state diverged, oldest first. They describe the changes to things
+    /// other than app specs.
     pub events: Vec<Arc<Event>>,
 }
 
@@ -88,8 +90,8 @@ impl Fleet {
         state.digest()
     }
 
-    /// The changes in this fleet that `current` lacks. If the fork is older than the events that both retain, every app
-    /// that differs is listed.
+    /// The changes in this copy of the cluster state that `current` lacks. If the two diverged before the oldest event
+    /// that both retain, every app that differs is listed.
     pub fn lost_changes(&self, current: &Self) -> LostChanges {
         let is_shared = |event: &&Arc<Event>| current.events.iter().any(|other| other.id() == event.id());
         let fork = self.events.iter().rev().find(is_shared).map_or(0, |event| event.index);

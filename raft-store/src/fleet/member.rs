@@ -16,7 +16,7 @@ use crate::{Rejection, Reply};
 /// The replicated record of a node in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Unique among members that have not left.
+    /// The node's name, which is unique among the members that have not left the cluster.
     pub name: String,
     pub region: String,
     pub zone: String,
@@ -27,7 +27,7 @@ pub struct Member {
     /// Host name or IP at which balancers reach the node's apps, except those that listen on an address of their own.
     pub traffic_address: String,
     pub labels: BTreeMap<String, String>,
-    /// Inclusive range of ports from which `port = 0` is served.
+    /// Inclusive range from which ports are allocated to listeners with `port = 0`.
     pub port_pool: (u16, u16),
     /// Ports of the node that apps must not use.
     pub reserved_ports: Vec<u16>,

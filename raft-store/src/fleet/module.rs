@@ -21,13 +21,13 @@ pub const MODULE_KEPT_FOR: Duration = Duration::from_secs(3600);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Module {
-    /// Size of the code, in bytes.
+    /// Size of the WebAssembly module's code, in bytes.
     pub size: u64,
-    /// The parts that have been uploaded so far, in order.
+    /// The chunks of the WebAssembly module that have been uploaded so far, in order.
     pub parts: Vector<Arc<ModulePart>>,
-    /// Whether all parts are present and match the digest.
+    /// Whether all chunks of the WebAssembly module have been uploaded and match its digest.
     pub is_whole: bool,
-    /// Log index at which the first part was added.
+    /// Log index at which the first chunk of the WebAssembly module was added.
     pub begun: u64,
     /// When a part was last uploaded or the module was last requested, on the fleet's monotonic clock.
     pub since: Timestamp,
@@ -35,13 +35,13 @@ pub struct Module {
 
 #[derive(Clone, PartialEq, Eq)]
 pub struct ModulePart {
-    /// Uncompressed size of this part of the code, in bytes.
+    /// Uncompressed size of this chunk of a WebAssembly module, in bytes.
     pub size: u64,
-    /// The data of this part, as compressed by the leader.
+    /// The data of this chunk of a WebAssembly module, as compressed by the leader.
     pub packed: Bytes,
 }
 
-/// A change to one module.
+/// A change to one stored WebAssembly module.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ModuleChange {
     /// Adds the part that starts at `offset`; the first part creates the module. Adding a part that is already stored
@@ -58,7 +58,7 @@ pub enum ModuleChange {
 }
 
 impl Module {
-    /// Number of bytes of code that have been uploaded.
+    /// Number of bytes of the WebAssembly module that have been uploaded.
     pub fn stored(&self) -> u64 {
         self.parts.iter().map(|part| part.size).sum()
     }

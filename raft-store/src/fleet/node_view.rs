@@ -60,10 +60,9 @@ impl Fleet {
         view
     }
 
-    /// Fills in what this node view lacks from `other`, an earlier state of the same cluster. `None` if there is
-    /// nothing to add.
-    ///
-    /// Version 0.2 omitted the certificates from [`Fleet::node_view`], and a module is missing if its file was corrupt.
+    /// Fills in the certificates and WebAssembly modules that this node's subset of the cluster state lacks from
+    /// `other`, an earlier state of the same cluster. `None` if there is nothing to add. Version 0.2 omitted the
+    /// certificates from [`Fleet::node_view`], and a module is missing if its file was corrupt.
     pub fn completed_from(&self, other: &Self) -> Option<Self> {
         if self.cluster.id != other.cluster.id {
             return None;

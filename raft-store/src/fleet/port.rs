@@ -36,7 +36,7 @@ impl PortId {
         Self { is_udp: listen.protocol == Protocol::Udp, number }
     }
 
-    /// All ports, in order.
+    /// The range of all TCP and UDP ports, in sort order.
     pub(super) fn all() -> std::ops::RangeInclusive<Self> {
         Self::tcp(0)..=Self::udp(u16::MAX)
     }
@@ -68,7 +68,8 @@ impl PortOwners {
         self.apps.iter().find(|holder| *holder != app)
     }
 
-    /// Assigns a host name to the newest generation in `claims`, which must list all generations that claim it.
+    /// Assigns a host name to the app with the newest generation in `claims`, which must list all generations that are
+    /// configured to serve that name.
     fn assign_host(&mut self, host: &str, mut claims: Vec<(GenerationId, AppName)>) {
         claims.sort_unstable();
         match claims.last() {
@@ -84,7 +85,7 @@ impl PortOwners {
     }
 }
 
-/// The ports that the current command claims, collected before it changes any state.
+/// The ports that the current command reserves for apps, collected before it changes any state.
 #[derive(Default)]
 pub(super) struct PortClaims {
     /// The owners of each port, with the `listen` entry of one of them; all owners have matching entries.
@@ -322,8 +323,8 @@ impl Fleet {
         held.chain(for_datagrams).chain(for_http3)
     }
 
-    /// Whether an app is releasing a host name, so that it keeps the name only until its wanted generation takes over
-    /// its traffic.
+    /// Whether an app is giving up a host name, which it then keeps only until its latest generation takes over its
+    /// traffic.
     fn releases_host(&self, claims: &PortClaims, key: PortKey, app: &AppName, host: &str) -> bool {
         if let Some((spec, placed)) = claims.changed.get(app) {
             let entries = spec.listen.iter().filter(|listen| PortId::of(listen, listen.port) == key.1);
@@ -333,7 +334,7 @@ impl Fleet {
         self.has_forward_rollout(app) && !self.wants_host(key, app, host)
     }
 
-    /// Whether the rollout to an app's wanted generation is progressing, paused or completed; false for a deleted app.
+    /// Whether the rollout to an app's latest generation is progressing, paused or completed; false for a deleted app.
     fn has_forward_rollout(&self, app: &AppName) -> bool {
         let is_deleted = self.apps.get(app).is_none_or(|record| record.deleted);
         let is_forward = self.newest_rollout(app).is_some_and(|(_, rollout)| match rollout.state {
@@ -346,15 +347,15 @@ impl Fleet {
         !is_deleted && is_forward
     }
 
-    /// Whether the wanted generation of an app claims a host name on a port.
+    /// Whether the latest generation of an app is configured to serve a host name on a port.
     fn wants_host(&self, key: PortKey, app: &AppName, host: &str) -> bool {
         let Some(wanted) = self.apps.get(app).map(|record| record.wanted) else { return false };
         let mut entries = self.listeners_at(key, app).filter(|(generation, ..)| *generation == wanted);
         entries.any(|(_, spec, listen)| flotilla_spec::claims(spec, listen).contains(host))
     }
 
-    /// The apps that will take over host names which `app` still serves but its wanted generation releases, each with
-    /// one such name. `app` can safely wait for these apps, because none of them waits for it.
+    /// The apps that will take over host names which `app` still serves but its latest generation no longer lists, each
+    /// with one such name. `app` can safely wait for these apps, because none of them waits for it.
     pub fn next_host_owners(&self, app: &AppName) -> BTreeMap<AppName, String> {
         let wanted = |app: &AppName| self.apps.get(app).map(|record| record.wanted);
         let mut next_owners = self.all_next_host_owners(app);
@@ -616,7 +617,7 @@ impl Fleet {
         }
     }
 
-    /// Rebuilds the port table from the ports of all assignments. Fails if the wanted generations of two apps claim the
+    /// Rebuilds the port table from the ports of all assignments. Fails if the latest generations of two apps use the
     /// same host name.
     pub(crate) fn held_ports(&self) -> Result<OrdMap<PortKey, Arc<PortOwners>>, String> {
         let mut held: BTreeMap<PortKey, BTreeMap<AppName, BTreeMap<String, GenerationId>>> = BTreeMap::new();

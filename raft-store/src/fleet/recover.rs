@@ -117,7 +117,8 @@ impl Fleet {
         }
     }
 
-    /// Invites a node by its key and, in case its disk is lost, by its address.
+    /// Creates invitations for a former member to rejoin the cluster: one for its key and, in case its disk is lost,
+    /// one for its address.
     fn invite_to_rejoin(&mut self, at: LogPosition, node: NodeId) {
         let member = self.members[&node].clone();
         let Some(trust) = &mut self.trust else { return };

@@ -17,20 +17,22 @@ use super::{
 };
 use crate::Reply;
 
-/// Maximum number of alarms in a cluster. At the limit, a new alarm evicts the oldest, whose store remains on its node.
+/// Maximum number of alarms about diverged Raft stores in a cluster. At the limit, a new alarm evicts the oldest; the
+/// store that the evicted alarm refers to remains on its node.
 pub const ALARMS_MAX: usize = 256;
 
 /// The fleet's record of recoveries and of members that rejoined under a new id. Stored as JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Recovery {
-    /// The last `cluster recover`.
+    /// The most recent disaster recovery, performed with `cluster recover`.
     pub last: Option<RecoveryPoint>,
     /// Members that a recovery removed and that have not rejoined yet.
     pub expected: BTreeMap<NodeId, ExpectedMember>,
-    /// The id that replaced each former id.
+    /// Maps the former id of each node that rejoined the cluster to its new id.
     pub replaced: BTreeMap<NodeId, NodeId>,
-    /// Alarms by the log index that raised them. They stay until an operator clears them.
+    /// Alarms about diverged Raft stores, keyed by the log index that raised them. They stay until an operator clears
+    /// them.
     pub alarms: BTreeMap<u64, Alarm>,
 }
 
@@ -38,7 +40,7 @@ pub struct Recovery {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RecoveryPoint {
-    /// Last log index of the predecessor that the recovered cluster has applied.
+    /// The last log index of the original cluster that the recovered cluster has applied.
     pub index: u64,
     /// Wall-clock time of the recovery.
     pub time: Timestamp,
@@ -57,7 +59,7 @@ pub struct ExpectedMember {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Alarm {
-    /// Name of the node.
+    /// Name of the node whose Raft store diverged from the cluster.
     pub node: String,
     /// Name of the store's directory in the node's data directory, such as `lost-1`.
     pub store: String,

@@ -7,11 +7,13 @@ use super::Fleet;
 use crate::SchemaVersion;
 
 const RULES: &str = include_str!("released_wording.txt");
-/// How deeply texts are nested at most. It bounds the work for text from users.
+/// Maximum nesting depth when a message is translated to the wording of an older version. It bounds the work for
+/// user-supplied text.
 const DEPTH_MAX: u8 = 6;
 
 impl Fleet {
-    /// Returns `text` in the wording of the oldest member.
+    /// Translates the text of an event or audit entry to the wording of the oldest version in the cluster, so that all
+    /// replicas store the same text.
     pub(super) fn worded_for_members(&self, text: String) -> String {
         if self.supported_schema_version() >= SchemaVersion::V0_3 {
             text

@@ -17,7 +17,8 @@ use crate::{Rejection, Reply};
 /// The ports of one app by node name. Each list has one port per entry of `listen`, and 0 where the spec sets the port.
 pub type PortsByNode = BTreeMap<String, Vec<u16>>;
 
-/// A step of a restore that no other command covers.
+/// A change that is needed only when restoring a backup: reserving ports, or storing a load balancer until its node
+/// joins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RestoreChange {
     /// Reserves the ports that were allocated to apps for `port = 0`, replacing their earlier reservations.
@@ -29,9 +30,9 @@ pub enum RestoreChange {
 /// A balancer that is bound to a node which is not a member yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeferredBalancer {
-    /// Name of the node.
+    /// Name of the node that must join before the restored load balancer is added.
     pub node: String,
-    /// The settings. The node id in them is replaced when the node joins.
+    /// The settings of the restored load balancer. The node id in them is replaced when its node joins.
     pub balancer: Balancer,
 }
 
@@ -39,7 +40,7 @@ pub struct DeferredBalancer {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PortReservations {
     by_app: OrdMap<AppName, Arc<PortsByNode>>,
-    /// The same data as (port, node name, app), for lookups by port.
+    /// An index of the port reservations as (port, node name, app), for lookups by port.
     by_port: OrdSet<(u16, String, String)>,
 }
 
@@ -106,7 +107,8 @@ impl Balancer {
         }
     }
 
-    /// The same balancer bound to `node`. One that is bound to no node is returned unchanged.
+    /// Returns a copy of this load balancer's settings that is bound to `node`. Settings that are bound to no node are
+    /// returned unchanged.
     pub fn bound_to(&self, node: NodeId) -> Self {
         let mut balancer = self.clone();
         match &mut balancer.kind {

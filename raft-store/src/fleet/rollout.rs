@@ -15,13 +15,13 @@ use crate::Rejection;
 /// The transition of an app from one generation to the next, node by node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rollout {
-    /// The generation that completed last; `None` if none has. It serves until the new one does, and a rollback returns
-    /// to it. It stays assigned to serve, as a warm standby, until the rollout has finished.
+    /// The last generation whose rollout completed; `None` if there is none. It serves until the new generation does,
+    /// and a rollback returns to it. It stays assigned to serve, as a warm standby, until the rollout has finished.
     pub from: Option<GenerationId>,
     pub state: RolloutState,
     pub steps: BTreeMap<NodeId, Step>,
     pub started: Timestamp,
-    /// When a step last advanced. The spec's `progress_deadline` is measured from this time.
+    /// When a node last made progress in the rollout. The spec's `progress_deadline` is measured from this time.
     pub progressed: Timestamp,
     /// Why the rollout failed, paused or rolled back; empty otherwise.
     pub reason: String,
@@ -37,7 +37,8 @@ pub enum Promotion {
     AsSpecified,
     /// The rollout continues past the point where `auto_promote = false` makes it wait.
     Promoted,
-    /// The rollout skips bake times and gates. It still waits until nodes are ready, and proceeds in waves.
+    /// The rollout skips the monitoring periods and canary analysis. It still waits until nodes are ready, and updates
+    /// them in batches.
     Full,
 }
 
@@ -46,14 +47,14 @@ pub enum Promotion {
 pub enum RolloutAction {
     /// Pauses the rollout; the traffic split stays unchanged.
     Pause,
-    /// Resumes the rollout in its previous direction. Failed steps are retried, and bake times restart.
+    /// Resumes a paused rollout or rollback. Nodes that failed are retried, and monitoring periods restart.
     Resume,
     /// Continues a rollout that is waiting for a manual promotion.
     Promote {
-        /// Whether to also skip bake times and gates.
+        /// Whether promoting the rollout also skips the remaining monitoring periods and canary analysis.
         full: bool,
     },
-    /// Rolls back, regardless of the spec's settings.
+    /// Aborts the rollout and rolls it back, regardless of the spec's settings.
     Abort,
 }
 
@@ -75,7 +76,7 @@ pub enum RolloutState {
 }
 
 impl RolloutState {
-    /// Whether the state is final: nothing more happens until the app is changed again.
+    /// Whether the rollout state is final: nothing more happens until the app is changed again.
     pub fn is_finished(self) -> bool {
         match self {
             Self::Progressing | Self::Paused | Self::RollingBack => false,
@@ -95,11 +96,11 @@ pub enum Step {
     /// The node is shifting a share of the app's traffic to the generation.
     Shifting {
         since: Timestamp,
-        /// Share in percent, 1 to 100.
+        /// The percentage of the app's traffic on the node that is being shifted to the new generation, 1 to 100.
         percent: u8,
     },
-    /// The generation receives its share on the node and bakes until `min_healthy` has elapsed and the gate passes. An
-    /// interrupted bake restarts with a later `since`.
+    /// The new generation receives its share of the node's traffic, and is monitored until `min_healthy` has elapsed
+    /// and canary analysis passes. Interrupted monitoring restarts with a later `since`.
     Monitoring {
         since: Timestamp,
         percent: u8,
@@ -119,7 +120,7 @@ impl Rollout {
 }
 
 impl Step {
-    /// Sort key of the step: stage, traffic share, and whether that share has been reached.
+    /// Sort key for a node's progress in a rollout: stage, traffic share, and whether that share has been reached.
     fn rank(&self) -> (u8, u8, bool) {
         match self {
             Self::Preparing { .. } => (0, 0, false),
@@ -151,7 +152,7 @@ impl Step {
         }
     }
 
-    /// When the step started; `None` for steps that are not timed.
+    /// When the node entered its current rollout step; `None` for steps that are not timed.
     pub fn since(&self) -> Option<Timestamp> {
         match self {
             Self::Preparing { since } | Self::Shifting { since, .. } | Self::Monitoring { since, .. } => {
@@ -161,7 +162,8 @@ impl Step {
         }
     }
 
-    /// Restarts the step at `time`, because observations from before a pause do not apply after it.
+    /// Restarts the timer of a node's rollout step at `time`, because observations from before a pause do not apply
+    /// after it.
     fn restart(&mut self, time: Timestamp) {
         match self {
             Self::Preparing { since } | Self::Shifting { since, .. } | Self::Monitoring { since, .. } => {

@@ -21,9 +21,10 @@ pub struct Scale {
 /// Who set the replica count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScaledBy {
-    /// A user, with `app scale`. The count applies until the user removes it.
+    /// The replica count was set by a user with `app scale`, and applies until the user removes it.
     User,
-    /// The autoscaler, following the rules in the spec. The count is ignored if the spec has no such rules.
+    /// The replica count was set by the autoscaler, following the rules in the spec. It is ignored if the spec has no
+    /// such rules.
     Autoscaler,
 }
 

@@ -20,7 +20,8 @@ pub const INVITATIONS_MAX: usize = 256;
 pub const SECRETS_MAX: usize = 1_024;
 /// Maximum number of cluster CAs: the old and the new one during a rotation.
 const CAS_MAX: usize = 2;
-/// Maximum number of predecessors, whose certificates are sent in every TLS handshake. The oldest are dropped.
+/// Maximum number of earlier clusters and retired CAs whose certificate chains are sent in every TLS handshake. The
+/// oldest are dropped.
 const PREDECESSORS_MAX: usize = 2;
 pub const USERS_MAX: usize = 1_024;
 /// Maximum number of keys per user, who has one for each machine. At the limit, a new key replaces the oldest.
@@ -62,12 +63,12 @@ pub struct Trust {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Predecessor {
-    /// Id of that cluster.
+    /// Id of the earlier cluster whose users were restored, or whose CA was retired.
     pub cluster: String,
-    /// Log index of the backup.
+    /// The Raft log index at which the restored backup was taken.
     pub index: u64,
-    /// X.509 certificates in DER that lead from that cluster's CA to the CA of its successor. Nodes present them to
-    /// clients and do not trust them.
+    /// X.509 certificates in DER that chain an earlier cluster's CA to the CA of its successor. Nodes present them to
+    /// clients but do not trust them.
     pub chain: Vec<Blob>,
 }
 
@@ -75,9 +76,9 @@ pub struct Predecessor {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterCa {
-    /// X.509 certificate in DER.
+    /// The X.509 certificate of the cluster CA, in DER.
     pub certificate: Blob,
-    /// The private key, encrypted with the cluster's data key.
+    /// The private key of the cluster CA, encrypted with the cluster's data key.
     pub key: Blob,
     /// This CA's certificate, cross-signed by the previous CA so that peers that trust only the previous CA also trust
     /// this one; empty if there was no previous CA.
@@ -94,7 +95,7 @@ pub struct NodeKey {
     pub exchange: Blob,
     /// Data key of the cluster, wrapped for the node; empty once the node has left.
     pub data_key: Blob,
-    /// How many data keys the cluster had before the one in `data_key`.
+    /// The version of this node's copy of the data encryption key: how many data keys the cluster had before it.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub data_key_number: usize,
 }
@@ -158,7 +159,7 @@ pub struct Invitation {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Invitee {
-    /// The node connects from one of these hosts, given as host names or IP addresses.
+    /// The invited node must connect from one of these hosts, given as host names or IP addresses.
     Hosts(Vec<String>),
     /// The node has this key: it is a former member that rejoins under a new id.
     Key(KeyDigest),
@@ -205,13 +206,15 @@ pub enum TrustChange {
         data_key: Option<NewDataKey>,
     },
     DropAuthorities,
-    /// Like `DropAuthorities`, but the old CA becomes a [`Predecessor`]: tokens that pin it can still verify the nodes.
+    /// Stops trusting the old CA like `DropAuthorities`, but keeps it as a [`Predecessor`], so that clients whose
+    /// tokens pin that CA can still verify the nodes.
     RetireAuthority,
     /// The first step of enabling mTLS on a running cluster.
     Secure {
         trust: Box<Trust>,
     },
-    /// The second step of enabling mTLS: see [`Trust::is_certified`].
+    /// The second step of enabling mTLS: records that all members have certificates and connect to each other only over
+    /// TLS. See [`Trust::is_certified`].
     Certified,
     /// The last step of enabling mTLS: callers must authenticate from now on.
     Close,

@@ -75,7 +75,7 @@ pub fn targets_of(spec: &AppSpec) -> impl Iterator<Item = (&str, &Target)> {
 }
 
 impl Fleet {
-    /// The app with its serving spec in place of the wanted one; `None` if nothing serves yet.
+    /// Returns a copy of the app with its serving spec in place of the latest one; `None` if nothing serves yet.
     pub fn with_serving_spec(&self, app: &App) -> Option<App> {
         let serving = self.generation(&app.spec.name, app.serving?).ok()?;
         Some(App { spec: Arc::clone(&serving.spec), ..app.clone() })

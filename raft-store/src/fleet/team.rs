@@ -50,13 +50,13 @@ pub struct Team {
 #[serde(rename_all = "snake_case")]
 pub enum Quota {
     Apps,
-    /// Host names, counted once for each app.
+    /// A quota on the number of a team's host names, counted once for each app.
     Hosts,
-    /// Secrets and imported certificates together.
+    /// A quota on the combined number of a team's secrets and imported certificates.
     Secrets,
-    /// Open client connections on one node. This quota is enforced by the data plane.
+    /// A quota on a team's open client connections on one node, enforced by the data plane.
     Connections,
-    /// The sum of `max_memory` of all filters, in bytes.
+    /// A quota on the sum of `max_memory` over all of a team's WebAssembly filters, in bytes.
     FilterMemory,
 }
 
@@ -136,7 +136,8 @@ impl Teams {
         self.objects().filter(move |(_, owner)| *owner == team).map(|(object, _)| object)
     }
 
-    /// The subset that a node needs to confine these apps and to determine which team owns each certificate.
+    /// The subset of the team data that a node needs to enforce the limits of these apps, and to determine which team
+    /// owns each certificate.
     pub(super) fn for_apps(&self, apps: &BTreeSet<&AppName>) -> Self {
         let is_needed = |object: &Object| match object {
             Object::App(app) => apps.contains(app),
@@ -268,8 +269,8 @@ impl Fleet {
             .try_for_each(|team| check_quotas(team, self, |quota| self.usage_with(team, quota, &changed)))
     }
 
-    /// The usage of a team if the `changed` specs were applied. An app counts with the larger of its wanted and its
-    /// serving spec, because a rollout can be paused.
+    /// A team's usage of a quota if the `changed` specs were applied. An app counts with the larger of its latest and
+    /// its serving spec, because a rollout can be paused.
     fn usage_with(&self, team: &str, quota: Quota, changed: &BTreeMap<&AppName, &AppSpec>) -> Option<u64> {
         let spec_usage: fn(&AppSpec) -> u64 = match quota {
             Quota::Apps => |_| 1,

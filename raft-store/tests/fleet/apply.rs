@@ -5,12 +5,17 @@ use std::time::Duration;
 use flotilla_raft_store::*;
 use flotilla_spec::{AppName, Autoscale, Replicas};
 
-use crate::arbitrary::{history_of, member, name, spec};
+use crate::arbitrary::{history_of, name, spec};
 
-/// A fleet, and the index of its last command.
+/// A test fixture: the cluster state, and the log index of the last command applied to it.
 struct Scenario {
     fleet: Fleet,
     index: u64,
+}
+
+/// Returns a member that runs the current version.
+fn member(name: &str) -> Member {
+    Member { binary_version: env!("CARGO_PKG_VERSION").to_owned(), ..crate::arbitrary::member(name) }
 }
 
 const APP: usize = 1;
@@ -27,8 +32,13 @@ impl Scenario {
         assert_eq!(self.fleet.check(), Ok(()));
     }
 
-    /// Three nodes, of which the first is the leader in term 1.
+    /// Creates a test cluster of three nodes, of which the first is the leader in term 1.
     fn new() -> Self {
+        Self::with_version(env!("CARGO_PKG_VERSION"))
+    }
+
+    fn with_version(version: &str) -> Self {
+        let member = |name| Member { binary_version: version.to_owned(), ..member(name) };
         let mut scenario = Self { fleet: Fleet::default(), index: 0 };
         let id = ClusterId("c1".to_owned());
         scenario.apply(Change::InitCluster { id, name: "fra".to_owned(), member: member("n1") });
@@ -367,7 +377,7 @@ fn an_app_keeps_a_port_until_its_last_generation_has_left_the_node() {
     scenario.apply_app(3, &[81], &[N1]);
 }
 
-/// An HTTP app with port 80 for these hosts.
+/// Builds an HTTP app that serves the given hosts on port 80.
 fn app_for_hosts(app: usize, hosts: &[&str], placed: &[NodeId]) -> ApplyApp {
     let mut spec = spec(&name(app), &[80]);
     spec.listen[0].protocol = flotilla_spec::Protocol::Http;
@@ -399,7 +409,7 @@ fn apps_share_a_port_if_their_hosts_differ() {
     scenario.apply(change(&[app_for_hosts(2, &["b.test"], &[N1]), app_for_hosts(3, &[], &[N1])]));
     scenario.assert_rejects(one(4, &[]), "port 80 is taken on node n1 by app `app-3`");
     // An app does not conflict with its own next generation, and other apps may take the hosts that it drops.
-    scenario.assert_rejects(one(4, &["*.a.test"]), "port 80 on node n1: app `app-4` cannot share it with app `app-1`: the host `*.a.test` is its already: remove it from that app first, or in the same apply");
+    scenario.assert_rejects(one(4, &["*.a.test"]), "port 80 on node n1: app `app-4` cannot share it with app `app-1`: that app already has the host `*.a.test`: remove it from that app first, or in the same apply");
     scenario.apply(one(1, &["a.test"]));
     scenario.apply(one(4, &["*.a.test"]));
     let owners: Vec<String> =
@@ -955,7 +965,8 @@ fn each_wave_is_an_event_with_the_reason_for_advancing() {
     assert_eq!(events[1], format!("the rollout of generation {next} is superseded"));
     assert!(events[2].starts_with("version 3 accepted"), "{}", events[2]);
     assert_eq!(events[3], format!("the rollout of generation {new} is superseded"));
-    let long = format!("generation {new} receives 100 % of the traffic on n2, n3; is done on n1 (éé");
+    let long =
+        format!("generation {new} receives 100 % of the traffic on n2, n3; fully rolled out on n1 (éé");
     assert!(events[4].starts_with(&long) && events[4].ends_with("é…"), "{}", events[4]);
     assert!((EVENT_BYTES_MAX - 1..=EVENT_BYTES_MAX).contains(&events[4].len()), "{}", events[4].len());
     let passed = format!(
@@ -1028,9 +1039,9 @@ fn a_drain_advances_phase_by_phase_until_it_is_cancelled() {
         "node n2 is schedulable again",
         "node n2: empty: because",
         "node n2: draining: because",
-        "node n2 gives its traffic up to leave the cluster: quiet",
+        "node n2 started draining to leave the cluster: quiet",
         "node n2: quiet: because",
-        "node n2 gives its traffic up for now: lame duck",
+        "node n2 started draining temporarily: lame duck",
     ];
     assert_eq!(events, expected);
 }
@@ -1263,7 +1274,7 @@ fn the_fleet_clock_is_monotonic_and_events_use_wall_clock_time() {
 
 #[test]
 fn members_have_the_same_clock_once_all_are_upgraded() {
-    let mut all = Scenario::new();
+    let mut all = Scenario::with_version("0.1.0");
     // A leader of the first release, whose wall clock was ahead, advanced only the clocks of members that applied its
     // entry.
     all.index += 1;
@@ -1315,7 +1326,7 @@ fn a_restored_app_keeps_its_history_unless_it_already_exists() {
     scenario.assert_rejects(invalid, "stale: the history of an app is inconsistent");
 }
 
-/// A change of the module with that digest.
+/// Builds a change to the WebAssembly module with the given digest.
 fn module(digest: u8, change: ModuleChange) -> Change {
     Change::Module { module: flotilla_spec::ModuleDigest([digest; 32]), change }
 }

@@ -89,7 +89,7 @@ fn module(number: u64) -> ModuleDigest {
     ModuleDigest([(number / 4 % 2) as u8; 32])
 }
 
-/// Modules are two bytes long, and are uploaded in one or two parts.
+/// Generates random changes to WebAssembly modules that are two bytes long and are uploaded in one or two parts.
 fn arbitrary_module_change() -> impl Strategy<Value = Change> {
     (0..8_u64, 0..12_u64, 0..2_u64).prop_map(|(number, kind, offset)| {
         let begun = number;
@@ -456,7 +456,7 @@ fn adapt_transition(fleet: &Fleet, transition: &Transition, second: usize, third
     }
 }
 
-/// The fleet after these intents, each applied at the next index.
+/// Builds the cluster state that results from applying these random changes at consecutive log indexes.
 pub(crate) fn build_fleet(intents: &[Intent]) -> Fleet {
     let mut fleet = Fleet::default();
     for (index, intent) in (1..).zip(intents) {

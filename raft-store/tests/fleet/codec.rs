@@ -195,7 +195,8 @@ fn the_encoding_of_a_fleet_is_stable() {
     assert_eq!(decode_fleet(&check_golden("fleet.hex", &encode_fleet(&fleet))), Ok(fleet));
 }
 
-/// The first release is commit 2eaca63, whose snapshots did not store the fleet's clock.
+/// Checks that a snapshot from the first release (commit 2eaca63), which did not store the cluster's clock, resumes
+/// from its newest timestamp.
 #[test]
 fn a_fleet_of_the_first_release_resumes_from_its_newest_timestamp() {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testdata/fleet-2eaca63.hex");

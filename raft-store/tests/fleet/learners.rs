@@ -45,7 +45,7 @@ impl Leader {
         self.entries.push((index, encode_batch(&batch)));
     }
 
-    /// Runs a rollout without a bake period: apply, shift, complete.
+    /// Runs a rollout without a monitoring period: applies the spec, shifts the traffic, and completes the rollout.
     fn roll_out(&mut self, app: usize, port: u16) -> (AppName, GenerationId) {
         let json = format!(r#"{{"name":"app-{app}","listen":[0],"targets":["10.0.0.1:{port}"]}}"#);
         let spec = AppSpec::from_json(json.as_bytes()).unwrap();
@@ -137,7 +137,8 @@ fn run_in_parallel<T: Send>(learners: &mut [T], work: impl Fn(&mut T) + Sync) ->
     started.elapsed()
 }
 
-/// `APPS=100 cargo test --release -p flotilla-raft-store --test fleet -- learners:: --ignored --nocapture`
+/// Measures how long one change takes to reach a thousand Raft learners. Run it with `APPS=100 cargo test --release -p
+/// flotilla-raft-store --test fleet -- learners:: --ignored --nocapture`.
 #[test]
 #[ignore = "a measurement"]
 fn one_change_reaches_a_thousand_learners_within_a_second() {

@@ -41,7 +41,7 @@ fn changed_apps(before: &Fleet, after: &Fleet) -> BTreeSet<AppName> {
     names.into_iter().cloned().collect()
 }
 
-/// Keys whose value is not in `other`.
+/// The keys of one map whose value is missing or different in the map `other`.
 fn missing<'a, K: Ord, V: PartialEq>(
     one: &'a OrdMap<K, V>,
     other: Option<&'a OrdMap<K, V>>,
@@ -132,7 +132,8 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 60, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Fleets large enough that two versions share most of their trees.
+    /// Checks that changed apps are found in states so large that two versions share most nodes of their persistent
+    /// maps.
     #[test]
     fn changed_apps_are_found_among_thousands(changes in vec((0..3_000_u64, 0..3_u64, any::<bool>()), 1..200)) {
         let name = |app: u64| AppName::parse(&format!("app-{app}")).unwrap();

@@ -83,7 +83,7 @@ pub(crate) async fn append(log: &mut LogStore, indexes: Range<u64>) {
     log.blocking_append(indexes.map(entry)).await.unwrap();
 }
 
-/// Appends, commits and applies, as Raft does.
+/// Appends, commits and applies the test log entries at `indexes`, as Raft does.
 pub(crate) async fn write(opened: &mut OpenedStore, indexes: Range<u64>) {
     append(&mut opened.log, indexes.clone()).await;
     opened.log.save_committed(Some(log_id(indexes.end - 1))).await.unwrap();
@@ -137,7 +137,7 @@ pub(crate) fn spawn_child(name: &str, dir: &Path) -> (Child, BufReader<ChildStdo
     (child, stdout)
 }
 
-/// Reads up to and including the line `expected`.
+/// Reads a child process's stdout up to and including the line `expected`.
 pub(crate) fn wait_for_line(stdout: &mut BufReader<ChildStdout>, expected: &str) {
     let mut line = String::new();
     while stdout.read_line(&mut line).unwrap() > 0 {

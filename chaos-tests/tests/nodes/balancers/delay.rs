@@ -9,7 +9,8 @@ const CHANGES: usize = 60;
 /// Endpoint updates per change: each node's endpoint moves to another port.
 const UPDATES_PER_CHANGE: u64 = 3;
 
-/// Returns the leader's delay histogram: ascending upper bounds in seconds, with cumulative counts.
+/// Returns the leader's histogram of load balancer update delays: ascending upper bounds in seconds, with cumulative
+/// counts.
 async fn delay_histogram(fleet: &TestFleet, balancer: &str) -> Vec<(f64, u64)> {
     let leader = fleet.leader().await;
     let (_, metrics) = get(fleet.node(leader).admin_address(), "/metrics").await.unwrap();
@@ -54,7 +55,8 @@ async fn measure(fleet: &TestFleet, echo: std::net::SocketAddr, balancer: &str) 
     assert!(changes >= CHANGES as u64 * UPDATES_PER_CHANGE / 2, "{changes}");
 }
 
-/// `cargo test --release --workspace --test nodes -- follow_within --ignored --nocapture`
+/// Measures how long HAProxy and Envoy take to apply endpoint updates. Run it with `cargo test --release --workspace
+/// --test nodes -- follow_within --ignored --nocapture`.
 #[tokio::test]
 #[ignore = "a measurement"]
 async fn haproxy_and_envoy_follow_within() {

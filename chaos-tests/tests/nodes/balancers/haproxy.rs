@@ -145,7 +145,8 @@ async fn haproxy_tracks_the_nodes_with_template_slots_and_dynamic_servers() {
     assert!(status(&fleet, "edge").await.is_null());
 }
 
-/// This HAProxy has no health checks and no retries, so it depends entirely on updates, which are delayed.
+/// The HAProxy in this test has no health checks and no retries, so it depends entirely on server updates from the
+/// fleet, which are delayed.
 #[tokio::test]
 async fn a_stopping_node_accepts_connections_until_haproxy_confirms_the_drain() {
     let Some(haproxy) = peers::program("haproxy") else { return };

@@ -108,7 +108,7 @@ fn every_command_in_the_docs_is_run_by_a_transcript() {
     assert!(commands >= 300, "only {commands} commands were found");
 }
 
-/// Writes each spec in the docs to a file that is named after its page. A fragment is wrapped in a minimal app.
+/// Writes each app spec in the docs to a file that is named after its page. A partial spec is wrapped in a minimal app.
 fn write_specs(directory: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for page in pages() {
@@ -159,7 +159,8 @@ fn the_json_schema_accepts_the_specs_in_the_docs_and_rejects_invalid_ones() {
     );
 }
 
-/// The transcript test, in turn, compares the same texts with the real output of the commands.
+/// Checks that the tutorial page shows the output that its transcript test expects. The transcript test, in turn,
+/// compares that output with the real output of the commands.
 #[test]
 fn the_tutorial_shows_the_output_that_its_transcript_expects() {
     let page = fs::read_to_string(root().join("docs/tutorial.md")).unwrap();
@@ -217,7 +218,8 @@ fn the_readme_and_the_index_link_to_every_page() {
     }
 }
 
-/// The settings are discovered from the parser's "unknown field" error, which lists the valid fields.
+/// Checks that the docs list every node setting. The settings are discovered from the config parser's "unknown field"
+/// error, which lists the valid fields.
 #[test]
 fn the_page_of_node_settings_has_every_setting() {
     let page = fs::read_to_string(root().join("docs/node.md")).unwrap();

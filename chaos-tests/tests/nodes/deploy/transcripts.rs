@@ -32,7 +32,7 @@ use tokio::{
 
 use crate::PROGRAM;
 
-/// Defines one test per transcript.
+/// Defines one test per transcript, a file of shell commands with their expected output.
 macro_rules! transcripts {
     ($($name:ident),*) => {
         const ALL: &[&str] = &[$(stringify!($name)),*];
@@ -84,7 +84,7 @@ fn steps(transcript: &str) -> Vec<Step> {
     steps
 }
 
-/// All commands that the transcripts run.
+/// All shell commands that the transcript tests run.
 pub(super) fn commands() -> Vec<String> {
     ALL.iter().flat_map(|transcript| steps(transcript)).map(|step| step.command).collect()
 }

@@ -8,8 +8,7 @@ use flotilla_node::proxy::upstream::one_shot;
 use futures_util::stream;
 use http::Request;
 use http_body_util::{BodyExt as _, Empty, StreamBody, combinators::BoxBody};
-use hyper::{body::Frame, client::conn::http1};
-use hyper_util::rt::TokioIo;
+use hyper::body::Frame;
 use tokio::{net::TcpStream, task::JoinSet};
 
 use super::{

@@ -19,7 +19,8 @@ use crate::PROGRAM;
 
 const EXTENSIONS: &str = "type.googleapis.com/envoy.extensions";
 
-/// The names of Envoy's clusters and of Flotilla's pools. `default` gets unmatched requests; `gone` has no listener.
+/// The names of Envoy's upstream clusters and of Flotilla's pools. `default` gets unmatched requests; nothing listens
+/// at the address of `gone`.
 const TARGETS: [&str; 6] = ["default", "second", "auth", "words", "calls", "gone"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

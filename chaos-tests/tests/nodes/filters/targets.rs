@@ -20,7 +20,7 @@ use tokio::{
 
 use super::grpc;
 
-/// Name prefixes of the headers that each proxy adds in its own way.
+/// Name prefixes of the HTTP headers that differ between Envoy and Flotilla, because each proxy adds its own.
 const PROXY_SPECIFIC_HEADERS: &[&str] =
     &["x-forwarded-", "x-envoy-", "x-request-id", "x-real-ip", "forwarded", "via", "date", "server"];
 

@@ -27,8 +27,9 @@ use crate::PROGRAM;
 
 const PORT: u16 = 14_001;
 
-/// Adds ARI, which Debian's `pebble` lacks: serves a directory with `renewalInfo`, and that resource. The renewal
-/// window of the first certificate is in the past, and that of all others is far in the future.
+/// A server that adds ACME Renewal Information (ARI), which Debian's `pebble` lacks: it serves an ACME directory with
+/// `renewalInfo`, and that resource. The renewal window of the first certificate is in the past, and that of all others
+/// is far in the future.
 struct AriServer {
     /// The ARI identifiers of the certificates that were queried (RFC 9773 §4.1).
     queried: Arc<Mutex<Vec<String>>>,

@@ -39,7 +39,7 @@ use tonic::{Request, Response, Status, transport::server::TcpIncoming};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Transport {
     Grpc,
-    /// HTTP/1.1 over TLS.
+    /// OTLP over HTTP/1.1 with TLS.
     Https,
 }
 

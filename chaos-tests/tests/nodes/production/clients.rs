@@ -62,7 +62,7 @@ pub(super) static CLIENTS: [Client; 20] = [
     Client { name: "filter",            app: "reports",  port: 0,     concurrency: 1, run: |s| Box::pin(web::reports(s)) },
 ];
 
-/// A session takes four seconds; the rest is for a busy machine.
+/// The timeout for one client session. A session takes four seconds; the rest is a margin for a busy machine.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Client {

@@ -18,27 +18,29 @@ use super::{
     traffic::{Killed, Traffic},
 };
 
-/// How long the fleet may take to converge. Elections, health checks and bakes use their shipped intervals.
+/// How long the fleet may take to converge. Elections, health checks and rollout observation periods use the intervals
+/// of the shipped configuration.
 const CONVERGE_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(super) struct Deployment {
     pub(super) traffic: Traffic,
-    /// `n1` to `n4`.
+    /// The machines that run the nodes `n1` to `n4`.
     pub(super) nodes: Vec<Machine>,
     pub(super) balancer: Balancer,
     pub(super) targets: Targets,
     pub(super) pki: Pki,
     pub(super) credentials: Arc<Credentials>,
     pub(super) expected: ExpectedState,
-    /// Where the apps served at the oracle's last check.
+    /// The nodes and ports on which each app was served when the test last checked the fleet's state.
     pub(super) placement: Placement,
     pub(super) logs: oracle::Logs,
-    /// Chooses the nodes in the long form (`MINUTES` is set).
+    /// The random generator that chooses which node a test step acts on, in the long randomized run (`MINUTES` is set).
     random: Option<Random>,
     pub(super) site: Site,
 }
 
-/// The state that the steps expect. It is never read from the fleet, except for certificates that the fleet issues.
+/// The fleet state that the test steps expect. It is never read from the fleet, except for certificates that the fleet
+/// issues.
 pub(super) struct ExpectedState {
     /// The version of the targets, for the apps that change.
     pub(super) versions: BTreeMap<&'static str, u16>,
@@ -53,7 +55,7 @@ pub(super) struct ExpectedState {
     pub(super) has_quorum: bool,
 }
 
-/// The role of the node that a step acts on when the steps run in fixed order.
+/// The Raft role of the node that a test step acts on when the steps run in fixed order.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
     Leader,
@@ -119,7 +121,8 @@ impl Deployment {
         Self { traffic, nodes, balancer, targets, pki, credentials, expected, placement, logs, random, site }
     }
 
-    /// Returns the index of one of the three permanent nodes: by `role` in fixed order, or at random in the long form.
+    /// Returns the index of one of the three permanent nodes: by `role` if the test steps run in fixed order, or at
+    /// random in the long randomized run.
     pub(super) async fn choose(&self, role: Role) -> usize {
         if let Some(random) = &self.random {
             return random.pick(&[0, 1, 2]);
@@ -168,7 +171,8 @@ impl Deployment {
     }
 }
 
-/// Runs the second script of the README, which needs this version on all nodes.
+/// Creates the teams by running the second script in the README of `deploy/production`, which needs the current
+/// Flotilla version on all nodes.
 pub(super) async fn create_teams() {
     sh(&format!("cd {WORK}; PATH=$(dirname {}):$PATH HOME={WORK} timeout 120 ./teams.sh", site::binary("a")))
         .await;

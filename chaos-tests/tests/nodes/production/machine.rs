@@ -16,10 +16,10 @@ use super::{
 
 /// The user id of the nodes.
 const USER: u32 = 990;
-/// `TimeoutStopSec` of the unit.
+/// How long a node may take to stop: `TimeoutStopSec` of its systemd unit.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What the operator has done to a node, and so what the oracle expects of it.
+/// What the operator has done to a node, and so what the test's checks expect of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
     NotAMember,
@@ -78,7 +78,7 @@ impl Machine {
         self.process.is_some()
     }
 
-    /// Points the link that the node is started from to a release.
+    /// Points the symlink from which the node is started at the binary of a release.
     pub(super) async fn install(&mut self, release: &'static str) {
         self.release = release;
         sh(&format!("ln -sfn {} {}/flotilla", binary(release), self.root())).await;

@@ -31,7 +31,8 @@ pub(super) struct Verdict {
     pub(super) problems: Vec<String>,
 }
 
-/// Checks the fleet's state. Steps also call this midway, while a node is down or a canary is pending.
+/// Checks that the fleet is in the expected state. Test steps also call this midway, while a node is down or a canary
+/// is pending.
 pub(super) async fn check(deployment: &mut Deployment) {
     deployment.nodes.iter_mut().for_each(Machine::assert_alive);
     let Deployment { nodes, balancer, expected, traffic, .. } = deployment;
@@ -44,7 +45,8 @@ pub(super) async fn check(deployment: &mut Deployment) {
     result.unwrap_or_else(|error| panic!("the fleet reports that all is as expected, but {error:#}"));
 }
 
-/// `expected_errors` are parts of the ERROR lines that the step may cause.
+/// Checks the fleet's state, the traffic and the logs after a test step. `expected_errors` are substrings of the ERROR
+/// log lines that the step may cause.
 pub(super) async fn after_step(deployment: &mut Deployment, expected_errors: &[&str]) -> Verdict {
     let ended = Instant::now();
     check(deployment).await;

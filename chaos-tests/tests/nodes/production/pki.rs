@@ -17,7 +17,7 @@ use serde_json::json;
 
 use super::site::WORK;
 
-/// The user of `files` whose password never changes, for the background traffic.
+/// The Basic auth login for the app `files` whose password never changes, used by the background traffic.
 pub(super) const STEADY_LOGIN: (&str, &str) = ("ann", "steady");
 
 pub(super) struct Ca(CertifiedIssuer<'static, KeyPair>);
@@ -27,9 +27,9 @@ pub(super) struct Ca(CertifiedIssuer<'static, KeyPair>);
 pub(super) struct Identity(pub(super) String);
 
 pub(super) struct Pki {
-    /// Stands in for the commercial CA of the imported certificates.
+    /// A test CA that stands in for the commercial CA that issues the imported certificates.
     pub(super) public: Ca,
-    /// Issues the certificates of the targets, of the identity provider and of the ACME server.
+    /// The CA that issues the certificates of the targets, of the identity provider and of the ACME server.
     pub(super) backend: Ca,
     pub(super) staff: Ca,
     token_key: KeyPair,
@@ -139,7 +139,7 @@ pub(super) fn write_users(version: u32) {
     write_secret("users", &[STEADY_LOGIN, (user, &password)].map(line).concat());
 }
 
-/// The key that `api` sends to its targets.
+/// The API key that the app `api` sends to its targets.
 pub(super) const API_KEY: &str = "key-for-the-targets";
 
 pub(super) fn write_api_key() {

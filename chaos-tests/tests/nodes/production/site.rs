@@ -21,7 +21,8 @@ pub(super) const NODE_ADDRESSES: &str = "10.0.0.11,10.0.0.12,10.0.0.13";
 
 const PROGRAMS: [&str; 9] = ["ip", "setpriv", "haproxy", "nft", "socat", "jq", "curl", "dnsmasq", "pebble"];
 
-/// `/etc` gets an overlay and `/run` and `/var/lib` a tmpfs, so that the shipped paths work and the host stays as it is.
+/// A script that sets up the test's network and mounts. `/etc` gets an overlay and `/run` and `/var/lib` a tmpfs, so
+/// that the shipped paths work and the host is not modified.
 const NETWORK: &str = "
     mount -t tmpfs -o mode=755 none /run
     mount -t tmpfs -o mode=755 none /var/lib
@@ -57,7 +58,8 @@ pub(super) fn shipped() -> PathBuf {
 }
 
 impl Site {
-    /// Returns `None` if the test is skipped, or has already passed in its namespaces.
+    /// Sets up the isolated environment of the production test. Returns `None` if the test is skipped, or has already
+    /// passed when re-executed in its own namespaces.
     pub(super) async fn create() -> Option<Self> {
         for program in PROGRAMS {
             peers::program(program)?;
@@ -120,7 +122,7 @@ pub(super) fn operator(addresses: &str) -> Cli {
     Cli::new(PROGRAM, WORK, addresses)
 }
 
-/// Replaces text in a file of the operator's copy.
+/// Replaces text in a file of the test's working copy of `deploy/production`.
 pub(super) fn edit(file: &str, from: &str, to: &str) {
     let path = Path::new(WORK).join(file);
     let text = fs::read_to_string(&path).unwrap();
@@ -138,7 +140,7 @@ fn released() -> Option<PathBuf> {
     Some(program)
 }
 
-/// Debian keeps the server's programs out of `PATH`.
+/// Finds the directory with PostgreSQL's server programs, which Debian keeps out of `PATH`.
 fn postgres_directory() -> Option<PathBuf> {
     let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten();
     let debian =

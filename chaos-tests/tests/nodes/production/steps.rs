@@ -18,7 +18,7 @@ pub(super) struct Step {
     pub(super) expected_errors: &'static [&'static str],
 }
 
-/// Only the oracle runs: the setup has already happened.
+/// The first test step, which only checks the fleet's state: the deployment has already been set up.
 pub(super) static DEPLOY: Step = Step { name: "deploy", run: |_| Box::pin(async {}), expected_errors: &[] };
 
 pub(super) static UPGRADE_FROM_RELEASE: Step = Step {

@@ -40,7 +40,7 @@ struct Failure {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Killed {
     Node(IpAddr),
-    /// Every node of this app.
+    /// An outage of every node that serves the named app.
     App(&'static str),
 }
 

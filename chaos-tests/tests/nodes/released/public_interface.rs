@@ -147,7 +147,8 @@ fn no_released_interface_has_been_removed() {
     assert!(removed.is_empty(), "released interfaces were removed:\n{}", removed.join("\n"));
 }
 
-/// A member of an older version fails on a spec with an unknown field, if it is written before that member is upgraded.
+/// Checks that every spec field added since 0.1 is marked with its version. A member of an older version fails on a
+/// spec with an unknown field, if the spec is written before that member is upgraded.
 #[test]
 fn every_spec_field_added_since_0_1_is_marked_with_its_version() {
     let released = read_fixture("0.1/surface.txt");

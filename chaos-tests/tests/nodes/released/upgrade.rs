@@ -35,7 +35,7 @@ fn env_number(name: &str, fallback: u64) -> u64 {
     env::var(name).map_or(fallback, |number| number.parse().unwrap())
 }
 
-/// Set `UPGRADES=100 PER_SECOND=1000` for the full run.
+/// Tests that repeated hot restarts cause no client errors. Set `UPGRADES=100 PER_SECOND=1000` for the full run.
 #[tokio::test]
 #[allow(clippy::print_stderr, reason = "the test prints its counts")]
 async fn repeated_hot_restarts_cause_no_client_errors() {

@@ -9,7 +9,7 @@ pub(crate) struct Table<'a> {
     /// Whether the header has double brackets (an array of tables).
     pub(crate) is_list: bool,
     pub(crate) comment: &'a str,
-    /// TOML that can be written in place of the table.
+    /// TOML shorthand that can be written in a spec in place of the full table.
     pub(crate) short_form: Option<&'a str>,
     pub(crate) fields: Vec<Field<'a>>,
 }
@@ -20,17 +20,17 @@ pub(crate) struct Field<'a> {
     /// The value as TOML text.
     pub(crate) value: &'a str,
     pub(crate) kind: Kind,
-    /// The comment, without the `e.g.` or `required` marker that determines `kind`.
+    /// The comment on a field in the annotated spec, without the `e.g.` or `required` marker that determines `kind`.
     pub(crate) comment: &'a str,
 }
 
-/// Whether a field's value in the reference is its default or only an example.
+/// Whether a field's value in the annotated reference spec is its default or only an example.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// An example; the field must be set.
+    /// The value shown in the annotated spec is an example, and the field must be set.
     Required,
     Default,
-    /// An example; the field is unset by default.
+    /// The value shown in the annotated spec is an example, and the field is unset by default.
     Example,
 }
 
@@ -87,7 +87,8 @@ impl<'a> Table<'a> {
 }
 
 impl<'a> Field<'a> {
-    /// Returns the alternative values listed in the comment, as TOML text: `"v1"` and `"v2"` for `or "v1", "v2": why`.
+    /// Returns the alternative values listed in a spec field's comment, as TOML text: `"v1"` and `"v2"` for `or "v1",
+    /// "v2": why`.
     pub(crate) fn alternatives(&self) -> Vec<&'a str> {
         let list = self.comment.strip_prefix("or ").or_else(|| Some(self.comment.split_once("; or ")?.1));
         let (mut rest, mut values) = (list, Vec::new());

@@ -12,7 +12,8 @@ use crate::{
     state::{Call, CallProtocol, HostState, HttpContext, PendingCall},
 };
 
-/// Maximum number of calls in flight per instance. Further calls fail, as with Envoy's default circuit breaker.
+/// Maximum number of outbound HTTP and gRPC calls in flight per filter instance. Further calls fail, as with Envoy's
+/// default circuit breaker.
 const CALLS_MAX: usize = 1024;
 
 pub(super) fn link<S: HttpContext>(linker: &mut Linker<HostState<S>>) -> wasmtime::Result<()> {
@@ -34,8 +35,8 @@ pub(super) fn link<S: HttpContext>(linker: &mut Linker<HostState<S>>) -> wasmtim
     Ok(())
 }
 
-/// Finds the pool for a cluster name of Envoy. Characters that a pool name cannot have match `-`, because modules have
-/// names such as `web_service` compiled in.
+/// Finds the pool for the Envoy cluster name that a filter calls. Characters that are invalid in a pool name match `-`,
+/// because modules have names such as `web_service` compiled in.
 fn find_pool<S>(state: &HostState<S>, cluster: &[u8]) -> Option<String> {
     let pools = &state.setup.pools;
     let as_pool_name = || {
@@ -45,7 +46,8 @@ fn find_pool<S>(state: &HostState<S>, cluster: &[u8]) -> Option<String> {
     exact.or_else(|| pools.iter().find(|pool| pool.bytes().eq(as_pool_name()))).cloned()
 }
 
-/// Queues a call under a new id, and writes that id to the address `id`.
+/// Queues a filter's outbound HTTP or gRPC call under a new id, and writes that id to the address `id` in the filter's
+/// memory.
 fn enqueue<S: HttpContext>(
     caller: &mut Host<'_, S>,
     protocol: CallProtocol,
@@ -146,7 +148,8 @@ fn grpc_cancel<S: HttpContext>(mut caller: Host<'_, S>, id: i32) -> i32 {
     OK
 }
 
-/// Returns the status of the call whose result is being delivered; 0 outside of such a callback.
+/// Returns the status of the outbound call whose result is being delivered to the filter; 0 outside of the callback
+/// that delivers it.
 fn get_status<S: HttpContext>(mut caller: Host<'_, S>, status: i32, data: i32, size: i32) -> AbiResult {
     let mut get = || -> HostResult {
         let state = caller.data();

@@ -1,6 +1,7 @@
 //! Turns the bytes of a fuzz input into decisions. The fuzz targets of `flotilla-proxy` include this file too.
 
-/// Derives choices from the bytes of a fuzz input. Yields zeroes once the input is exhausted.
+/// A source of pseudo-random decisions for a fuzz target, read from the bytes of the fuzz input. Yields zeroes once the
+/// input is exhausted.
 pub(crate) struct Choices<'a>(pub(crate) &'a [u8]);
 
 impl<'a> Choices<'a> {
@@ -18,7 +19,7 @@ impl<'a> Choices<'a> {
         of[self.below(of.len())]
     }
 
-    /// Returns true once in `n` times.
+    /// Returns true with a probability of 1 in `n`, decided by the fuzz input.
     pub(crate) fn one_in(&mut self, n: usize) -> bool {
         self.below(n) == n - 1
     }

@@ -6,7 +6,8 @@ use crate::h2::{
     flood::{FloodError, FloodGuard, PREFACE_BYTES, WINDOW_MILLIS},
 };
 
-/// Compares the flood guard, fed with reads of any size and timing, with a reference that parses whole frames.
+/// Fuzz target that compares the HTTP/2 flood detector, fed with reads of any size and timing, with a reference
+/// implementation that parses whole frames.
 pub fn h2_meter(data: &[u8]) {
     let mut choices = Choices(data);
     let (piece, interval) = (1 + choices.below(64), u64::from(choices.byte()) * 4);
@@ -23,7 +24,8 @@ pub fn h2_meter(data: &[u8]) {
     );
 }
 
-/// Finds the first violation by parsing whole frames. `time` returns when the byte at an offset arrived, in milliseconds.
+/// Reference implementation that finds the first violation of the HTTP/2 flood limits by parsing whole frames. `time`
+/// returns when the byte at an offset arrived, in milliseconds.
 fn reference_check(bytes: &[u8], time: impl Fn(usize) -> u64) -> Option<FloodError> {
     let mut at = PREFACE_BYTES;
     let (mut since, mut counts, mut ping_credit) = (None, [0; 3], 0);

@@ -75,10 +75,10 @@ pub(crate) fn list_size(headers: &[Header]) -> usize {
 #[derive(Clone)]
 pub(crate) struct Hpack {
     static_table: StaticTable,
-    /// The newest entry comes first.
+    /// The HPACK dynamic table, with the newest entry first.
     dynamic_table: Vec<Header>,
     pub(crate) table_size: usize,
-    /// The largest table size that an update may set.
+    /// The largest HPACK dynamic table size that a table size update may set.
     pub(crate) limit: usize,
 }
 
@@ -110,8 +110,8 @@ impl Hpack {
         Some(headers)
     }
 
-    /// Encodes headers of up to 126 bytes per string in any of their representations. The tables change only when the
-    /// block is decoded.
+    /// HPACK-encodes headers of up to 126 bytes per string, with the fuzz input choosing each header's representation.
+    /// The dynamic table changes only when the block is decoded.
     pub(crate) fn encode(&self, headers: &[Header], choices: &mut Choices<'_>) -> Vec<u8> {
         let (mut state, mut block) = (self.clone(), Vec::new());
         let string =

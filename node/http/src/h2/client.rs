@@ -41,13 +41,15 @@ const BACKLOGGED_FRAMES_MAX: u32 = 1000;
 pub struct ClientStreams {
     pub mux: Mux,
     decoder: FrameDecoder,
-    /// The requests, indexed by the slot of their stream in `mux`.
+    /// The state of each request on the upstream connection, indexed by the index of its stream in the multiplexer's
+    /// stream table.
     requests: Vec<RequestState>,
     head_pool: Rc<ObjectPool<Head>>,
     next_stream_id: u32,
     /// Number of PING and SETTINGS frames received since the endpoint stopped reading.
     backlogged_frames: u32,
-    /// The connection offsets of the latest PING sent and of the latest PING acknowledged, in bytes.
+    /// Positions in the connection's outgoing byte stream of the latest PING sent and of the latest PING acknowledged,
+    /// in bytes.
     ping_offset: u64,
     acked_offset: u64,
     /// Whether the endpoint has sent a final response on this connection.
@@ -63,7 +65,7 @@ pub struct ClientStreams {
 /// The state of one request up to its response head.
 #[derive(Default)]
 struct RequestState {
-    /// The connection offset at which the request starts, in bytes.
+    /// The position in the connection's outgoing byte stream at which the request starts, in bytes.
     offset: u64,
     is_head: bool,
     is_websocket: bool,
@@ -108,7 +110,8 @@ impl ClientStreams {
         }
     }
 
-    /// Opens a stream, queues the request head, and returns the stream's slot. `end_stream` means that no body follows.
+    /// Opens a stream, queues the request headers, and returns the stream's index in the stream table. `end_stream`
+    /// means that no body follows.
     pub fn send_request(
         &mut self,
         head: &Head,
@@ -340,12 +343,12 @@ pub enum HeadError {
     /// The endpoint sent REFUSED_STREAM on a connection where it has served other requests, so that connection may just
     /// be at its stream limit.
     TooManyStreams,
-    /// The endpoint requires HTTP/1.1 for the request (RFC 9113 §7). `is_unprocessed` means that it cannot have
-    /// processed it.
+    /// The endpoint requires HTTP/1.1 for the request (RFC 9113 §7). `is_unprocessed` means that the endpoint cannot
+    /// have processed the request.
     Http1Required {
         is_unprocessed: bool,
     },
-    /// The connection ended in the middle of the head.
+    /// The connection ended in the middle of the response headers.
     Truncated,
     Malformed(MalformedHead),
 }

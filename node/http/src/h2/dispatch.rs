@@ -66,7 +66,7 @@ impl From<DecodeError> for H2Error {
 
 impl FrameDecoder {
     #[inline]
-    pub fn new(limits: Http2Limits) -> FrameDecoder {
+    pub(crate) fn new(limits: Http2Limits) -> FrameDecoder {
         FrameDecoder {
             hpack: Decoder::new(limits.header_table_bytes as usize),
             limits,
@@ -75,8 +75,13 @@ impl FrameDecoder {
         }
     }
 
-    /// Handles a frame that has passed [`is_valid_length`](super::frame::is_valid_length).
-    pub fn recv_frame<'a>(&mut self, frame: &Frame<'a>, mux: &mut Mux) -> Result<FrameEvent<'a>, H2Error> {
+    /// Handles a received HTTP/2 frame whose payload size has been checked with
+    /// [`is_valid_length`](super::frame::is_valid_length).
+    pub(crate) fn recv_frame<'a>(
+        &mut self,
+        frame: &Frame<'a>,
+        mux: &mut Mux,
+    ) -> Result<FrameEvent<'a>, H2Error> {
         let connection_error = Err(Reason::PROTOCOL_ERROR.into());
         // RFC 9113 §6.10: no other frame may be interleaved with the frames of a header block.
         if self
@@ -194,7 +199,7 @@ impl FrameDecoder {
     }
 
     /// Decodes trailers, and passes those that may be forwarded to the stream in `slot`.
-    pub fn recv_trailers(
+    pub(crate) fn recv_trailers(
         &mut self,
         block: &HeaderBlock<'_>,
         slot: usize,

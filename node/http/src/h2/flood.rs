@@ -12,8 +12,8 @@ use crate::h2::Http2Limits;
 pub(crate) const WINDOW_MILLIS: u64 = 10_000;
 /// Length of the client connection preface, in bytes.
 pub(crate) const PREFACE_BYTES: usize = 24;
-/// Each non-empty DATA frame allows one PING, plus one more per this many bytes, because a client reads a large frame
-/// in several chunks.
+/// Number of DATA bytes sent to a client that exempt one more of its PINGs from the rate limit, on top of one PING per
+/// non-empty DATA frame. A client reads a large frame in several chunks, and may send a PING for each.
 const BYTES_PER_PING: usize = 1024;
 
 /// The flood limit or framing rule that a client has violated. It ends the connection.
@@ -35,7 +35,7 @@ pub enum FloodError {
 struct FrameScanner {
     /// The partially received header of the next frame.
     header: [u8; HEADER_BYTES],
-    /// Number of bytes received into `header`.
+    /// Number of bytes of the next frame header received so far.
     filled: usize,
     /// Bytes to skip before the next frame header: first the client preface, later a payload.
     skip: usize,
@@ -84,19 +84,22 @@ pub struct FloodGuard {
     scanner: FrameScanner,
     /// Whether the first frame has been received.
     has_first_frame: bool,
-    /// Start of the current window, in milliseconds; `None` before the first counted frame.
+    /// Start of the current rate limit window for control frames, in milliseconds; `None` before the first counted
+    /// frame.
     window_start: Option<u64>,
-    /// Number of resets, pings and settings counted in the current window.
+    /// Number of RST_STREAM, PING and SETTINGS frames counted in the current rate limit window.
     counts: [u32; 3],
     /// How many resets, pings and settings are allowed in [`WINDOW_MILLIS`].
     max: [u32; 3],
-    /// Resets, pings and settings that will not be counted because of completed work, and the cap on that credit.
+    /// How many more RST_STREAM, PING and SETTINGS frames are exempt from the rate limit, and the cap on each number. A
+    /// client gains exemptions through legitimate traffic, such as responses and DATA frames sent to it.
     credits: [u32; 3],
     credits_max: [u32; 3],
 }
 
 impl FloodGuard {
-    /// Creates a guard that expects the client's bytes from the very start, including the preface.
+    /// Creates a rate limiter for HTTP/2 control frames. It must be given the client's bytes from the start of the
+    /// connection, including the preface.
     pub fn new(limits: &Http2Limits) -> FloodGuard {
         FloodGuard {
             scanner: FrameScanner::new(PREFACE_BYTES),
@@ -110,14 +113,16 @@ impl FloodGuard {
         }
     }
 
-    /// Exempts `credit` more frames of a type from counting, in return for completed work.
+    /// Exempts `credit` more control frames of one type from the rate limit, to allow for legitimate traffic such as
+    /// responses and DATA frames sent to the client.
     #[inline]
     pub fn add_credit(&mut self, counter: FloodCounter, credit: u32) {
         let index = counter as usize;
         self.credits[index] = self.credits[index].saturating_add(credit).min(self.credits_max[index]);
     }
 
-    /// Scans bytes received from the client. `now` is the time in milliseconds.
+    /// Scans bytes received from an HTTP/2 client, and fails if its frames exceed a control frame rate limit or violate
+    /// a framing rule. `now` is the time in milliseconds.
     #[inline]
     pub fn scan(&mut self, mut bytes: &[u8], now: u64) -> Result<(), FloodError> {
         while !bytes.is_empty() {
@@ -162,7 +167,7 @@ impl FloodGuard {
     }
 }
 
-/// Returns how many PINGs a DATA frame with this many bytes allows.
+/// Returns how many of a client's PINGs are exempt from the rate limit after a DATA frame of this size is sent to it.
 pub(crate) fn ping_credit_for(bytes: usize) -> u32 {
     if bytes == 0 { 0 } else { u32::try_from(1 + bytes / BYTES_PER_PING).unwrap_or(u32::MAX) }
 }

@@ -35,7 +35,7 @@ pub(crate) const STATIC_TABLE: [(&str, &str); 61] = [
 
 /// The HPACK dynamic table of one direction of a connection (RFC 7541 §2.3.2).
 struct DynamicTable {
-    /// The entries, newest first.
+    /// The entries of the HPACK dynamic table, newest first.
     entries: VecDeque<Entry>,
     /// The current size and the maximum size of the table, in bytes.
     size: usize,
@@ -43,7 +43,7 @@ struct DynamicTable {
 }
 
 struct Entry {
-    /// The name, followed by the value.
+    /// The bytes of a dynamic table entry: the header name, followed by the header value.
     bytes: Box<[u8]>,
     name_len: usize,
 }

@@ -6,16 +6,14 @@
 
 use std::{
     collections::VecDeque,
-    io,
-    pin::Pin,
     rc::Rc,
-    task::{Context, Poll, Waker, ready},
+    task::{Context, Poll, Waker},
     time::Duration,
 };
 
 use h2::Reason;
 use slab::Slab;
-use tokio::{io::AsyncWrite, time::Instant};
+use tokio::time::Instant;
 
 use super::{
     Http2Limits,
@@ -38,7 +36,7 @@ pub(crate) const RETAINED_BYTES_MAX: usize = 16 * 1024;
 const DEFAULT_WINDOW: i64 = 65_535;
 /// The maximum flow-control window (RFC 9113 §6.9.1).
 const WINDOW_MAX: i64 = 0x7fff_ffff;
-/// Maximum number of stream errors before the connection is closed. Each new stream offsets one.
+/// Maximum number of stream errors before the connection is closed. Each new stream reduces the error count by one.
 const STREAM_ERRORS_MAX: u32 = 1024;
 /// Maximum number of locally reset streams that are remembered, so that frames still in flight can be ignored.
 const RECENTLY_RESET_MAX: usize = 256;
@@ -63,9 +61,10 @@ pub struct Mux {
     write_buf: Vec<u8>,
     write_pos: usize,
     buffer_pool: Rc<WriteBufferPool>,
-    /// Number of PINGs that the peer may send in return for the frames sent to it.
+    /// Number of additional PINGs from the peer that are exempt from the PING rate limit because of the frames sent to
+    /// it.
     ping_credit: u32,
-    /// Number of final responses started since the counter was last taken.
+    /// Number of final (non-1xx) responses started since this counter was last read and reset.
     responses_started: u32,
     encoder: Encoder,
     streams: Slab<Stream>,
@@ -82,10 +81,11 @@ pub struct Mux {
     initial_send_window: i64,
     /// The peer's SETTINGS_MAX_FRAME_SIZE, in bytes.
     max_frame_size: usize,
-    /// The number of the current write cycle. It advances with each write that leaves the buffer less than half full.
+    /// The number of the current write cycle, a scheduling round in which each stream may send a limited amount of
+    /// DATA. It advances with each socket write that leaves the write buffer less than half full.
     write_cycle: u32,
-    /// Streams that wait for buffer space or the connection window: those that sent nothing in this write cycle, and
-    /// the others.
+    /// Streams that wait for write buffer space or the connection window, in two queues: those that sent nothing in the
+    /// current scheduling round, and all others.
     blocked_starved: Vec<usize>,
     blocked: Vec<usize>,
     /// The connection-level receive window, in bytes.
@@ -108,7 +108,8 @@ struct Stream {
     id: u32,
     /// The send window, in bytes. It can be negative after the peer lowers its initial window.
     send_window: i64,
-    /// The last write cycle in which the stream tried to send DATA, and the bytes it sent in that cycle.
+    /// The last round of the send scheduler in which the stream tried to send DATA, and the bytes it sent in that
+    /// round.
     write_cycle: u32,
     cycle_bytes: usize,
     is_blocked: bool,
@@ -119,7 +120,7 @@ struct Stream {
     recv_buf: VecDeque<u8>,
     /// The receive window, in bytes.
     recv_window: i64,
-    /// How many bytes were read since the last window update, and when that was.
+    /// Number of bytes read from the stream since its last WINDOW_UPDATE, and the time of that update.
     pending_window_update: i64,
     updated_at: Option<Instant>,
     /// How many bytes the receive window has grown by.
@@ -208,7 +209,8 @@ impl Mux {
         mux
     }
 
-    /// Lets the receive windows grow within `reservation`. Without this they keep their initial size.
+    /// Lets the receive windows grow within the memory budget `reservation`. Without this call they keep their initial
+    /// size.
     #[inline]
     pub fn allow_growth(&mut self, reservation: Reservation) {
         self.growth = reservation;
@@ -284,7 +286,8 @@ impl Mux {
         self.unsent().len() > BACKLOG_BYTES_MAX
     }
 
-    /// Returns how many PINGs the peer may send in return for the frames queued since the last call.
+    /// Returns how many more of the peer's PINGs are exempt from the PING rate limit because of the frames queued for
+    /// it since the last call.
     #[inline]
     pub fn take_ping_credit(&mut self) -> u32 {
         std::mem::take(&mut self.ping_credit)
@@ -396,7 +399,8 @@ impl Mux {
         self.open.len() < usize::try_from(self.limits.streams).unwrap_or(usize::MAX)
     }
 
-    /// Opens a stream and returns its slot. `content_length` is the length of the peer's body, if it declared one.
+    /// Opens a stream and returns its index in the stream table. `content_length` is the length of the peer's body, if
+    /// it declared one.
     pub fn open_stream(&mut self, id: u32, end_stream: bool, content_length_left: Option<u64>) -> usize {
         self.stream_errors = self.stream_errors.saturating_sub(1);
         let slot = self.streams.insert(Stream {

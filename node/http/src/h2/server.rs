@@ -17,7 +17,7 @@ use crate::{
 pub const GOAWAY_PING: [u8; 8] = *b"flotilla";
 /// Payload of the PING that follows the last response. Its ACK proves that the client has read the whole response.
 pub const LAST_PING: [u8; 8] = *b"finished";
-/// Maximum number of empty DATA frames that a client may send. Each non-empty frame offsets one.
+/// Maximum number of empty DATA frames that a client may send. Each non-empty DATA frame reduces the count by one.
 const EMPTY_FRAMES_MAX: u32 = 100;
 
 pub struct RequestReceiver {
@@ -35,17 +35,19 @@ pub enum ServerEvent<B> {
     Refused,
     /// The client has acknowledged the PING that follows the first GOAWAY.
     GoAwayAcked,
-    /// The client has acknowledged [`LAST_PING`].
+    /// The client has acknowledged [`LAST_PING`], the PING sent after the last response, so it has read that whole
+    /// response.
     LastPingAcked,
     /// The client has sent GOAWAY, and will start no more requests.
     GoAway(Reason),
 }
 
-/// A request stream whose head has been received. `B` is the pooled object that contains the head.
+/// A request stream whose headers have been received. `B` is the reusable, pooled object that holds the parsed request
+/// headers.
 pub struct NewStream<B> {
     pub is_head: bool,
     pub stream_id: u32,
-    /// The slot of the stream in the [`Mux`].
+    /// The index of the stream in the stream table of the connection's [`Mux`].
     pub slot: usize,
     pub buffers: Box<B>,
     /// The result of validating the request head.

@@ -5,12 +5,10 @@
 
 use std::{
     cell::RefCell,
-    future::poll_fn,
     io,
     pin::Pin,
     rc::Rc,
-    task::{Context, Poll, ready},
-    time::Duration,
+    task::{Context, Poll},
 };
 
 use h2::Reason;
@@ -24,7 +22,7 @@ const LOCAL_HEAD_BYTES_MAX: usize = 64 * 1024;
 /// One stream of a downstream HTTP/2 connection.
 pub struct ServerStream {
     mux: Rc<RefCell<Mux>>,
-    /// The slot of the stream in `mux`.
+    /// The index of the stream in the stream table of the connection's multiplexer.
     slot: usize,
     stream_id: u32,
     send_state: SendState,
@@ -125,7 +123,8 @@ impl ServerStream {
         Ok(())
     }
 
-    /// Sends some of `bytes`, and returns how many. `end` marks the last bytes of the body, and holds its trailers.
+    /// Sends some of `bytes` as response body, and returns how many were sent. If `end` is set, these are the last
+    /// bytes of the body and `end` holds the trailers.
     #[inline]
     pub fn poll_send_frame(
         &mut self,

@@ -26,7 +26,8 @@ pub(crate) struct Sample {
     pub remaining: Option<u64>,
 }
 
-/// Returns the size that a window of `size` bytes should have. It is never below `initial`.
+/// Returns the new size for a stream's receive window, currently `size` bytes, based on the measured read rate. The
+/// result is never below `initial`.
 pub(crate) fn next_size(size: u64, initial: u64, sample: Sample) -> u64 {
     let Sample { bytes, elapsed, rtt, remaining } = sample;
     let product = u128::from(bytes) * rtt.as_nanos() / elapsed.as_nanos().max(1);

@@ -44,7 +44,7 @@ pub fn write_varint(number: u64, out: &mut Vec<u8>) {
 pub struct FrameReader {
     /// The partially received header of the next frame.
     header: [u8; HEADER_BYTES_MAX],
-    /// Number of bytes received into `header`.
+    /// Number of bytes of the next frame header received so far.
     filled: usize,
     /// The type of the current frame.
     pub kind: u64,

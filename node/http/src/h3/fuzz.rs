@@ -11,7 +11,7 @@ use super::{
 use crate::{
     fuzz::{
         choices::Choices,
-        reference::{self, Header, is_valid, list_size, sorted},
+        reference::{self, Header, is_valid, list_size},
     },
     head::{Head, header_kind},
 };

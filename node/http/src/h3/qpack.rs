@@ -99,7 +99,7 @@ fn decode(
     Ok(())
 }
 
-/// Decodes the head of a request into `head`, as that of a request with a body.
+/// Decodes the QPACK header block of a request into `head`, assuming that a body follows.
 #[inline]
 pub fn decode_request(block: &[u8], max: usize, head: &mut Head) -> Result<(), QpackError> {
     let mut cookies = Vec::new();

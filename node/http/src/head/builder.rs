@@ -27,7 +27,7 @@ pub struct HeadBuilder<'a> {
     max: usize,
     is_http3: bool,
     has: PseudoHeaders,
-    /// The first error.
+    /// The first validation error found in the request's headers, if any.
     error: Option<MalformedHead>,
 }
 
@@ -63,8 +63,8 @@ impl<'a> HeadBuilder<'a> {
         }
     }
 
-    /// Like [`HeadBuilder::new`], for HTTP/3. It also accepts `:protocol`, so that a WebTransport client gets a response,
-    /// and makes no allowance for old clients.
+    /// Starts building the head of an HTTP/3 request. Unlike [`HeadBuilder::new`], it accepts `:protocol`, so that a
+    /// WebTransport client gets a response, and does not relax validation for old clients.
     pub(crate) fn for_http3(head: &'a mut Head, cookies: &'a mut Vec<u8>, max: usize) -> HeadBuilder<'a> {
         HeadBuilder { is_http3: true, ..HeadBuilder::new(head, cookies, max) }
     }
@@ -75,7 +75,8 @@ impl<'a> HeadBuilder<'a> {
         self.size
     }
 
-    /// Adds the next header. After an error, headers only count towards the size.
+    /// Validates the next decoded header and adds it to the request. After an error, further headers only count towards
+    /// the header list size.
     #[inline]
     pub fn push_header(&mut self, name: &[u8], value: &[u8]) {
         self.size += name.len() + value.len() + HEADER_OVERHEAD_BYTES;

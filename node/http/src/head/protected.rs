@@ -11,7 +11,8 @@ use super::{
     retain_slots, slice,
 };
 
-/// Names that are protected in every request, in addition to those that begin with `X-Forwarded-`.
+/// Header names that a client may not spoof through an alias or a trailer in any request, in addition to those that
+/// begin with `X-Forwarded-`.
 const ALWAYS_PROTECTED: [&[u8]; 7] = [
     b"client-cert",
     b"client-cert-chain",
@@ -72,14 +73,16 @@ impl Head {
         }
     }
 
-    /// Removes all headers with this name, and protects the name against aliases and trailers.
+    /// Removes all headers with this name. In a request, also removes aliases (such as `X_User` for `X-User`) and bans
+    /// the name from the trailers.
     #[inline]
     pub fn remove(&mut self, name: &[u8]) {
         self.remove_named(name);
         self.protect(name);
     }
 
-    /// Protects the headers that were set or removed since `before`, for callers that replace all headers at once.
+    /// Removes the aliases of the request headers that were set or removed since `before`, and bans their names from
+    /// the trailers. For callers that replace all headers at once.
     pub fn protect_changes(&mut self, before: &Head) {
         let names = self.iter().chain(before.iter()).map(|header| header.name);
         let changed = names.filter(|name| self.get_all_named(name).ne(before.get_all_named(name)));

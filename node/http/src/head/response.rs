@@ -83,7 +83,8 @@ impl Head {
     }
 }
 
-/// Overwrites harmless deviations in a head, which may be incomplete. All offsets stay the same.
+/// Overwrites harmless syntax errors in a response head in place. The head may be incomplete, and all byte offsets stay
+/// the same.
 fn repair(message: &mut [u8]) {
     let is_empty = |line: &&mut [u8]| matches!(**line, [b'\n'] | [b'\r', b'\n']);
     let mut lines = message.split_inclusive_mut(|&byte| byte == b'\n').skip_while(is_empty);

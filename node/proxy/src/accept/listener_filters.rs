@@ -4,7 +4,7 @@
 //! A listener that needs none of these steps pays one comparison per connection. Every wait here has a deadline, and a
 //! waiting connection holds its permit like any other.
 
-use std::{net::SocketAddr, pin::Pin, rc::Rc, sync::Arc};
+use std::{net::SocketAddr, pin::Pin, rc::Rc};
 
 use bytes::Bytes;
 use tokio::net::TcpStream;
@@ -14,28 +14,21 @@ mod handshake;
 mod hello;
 
 use crate::{
-    config::{PortConfig, Protocol, ProxyProtocol, TlsVersion},
-    generation::{
-        session::AdmittedConnection,
-        split::{AddressKind, SplitKey},
-        state::WorkerConfig,
-    },
-    http::{self, headers::ClientInfo},
+    config::Protocol,
+    generation::{session::AdmittedConnection, state::WorkerConfig},
+    http::{self},
     limit::admission::ConnectionPermit,
     net::{
         close::{CloseReason, reset_on_close},
-        ip_rules::Networks,
-        proxy_protocol,
         stream::Stream,
     },
     port::{
         ListenerRef, LocalBinding, LocalPort,
-        admit::{RejectReason, acquire_node_permit, admit, admit_to_app, record_rejection, reject},
+        admit::{RejectReason, admit_to_app, reject},
         info::DownstreamInfo,
     },
     runtime::clock::Timer,
     tcp::{self, Preamble, socket::LazySocket},
-    tls::Tls,
     worker::Worker,
 };
 use client_addr::identify_client;

@@ -14,27 +14,18 @@ use std::{
 };
 
 use quinn::{
-    Connecting, Connection, ConnectionError, EndpointConfig, Incoming, ServerConfig, TransportConfig,
-    crypto::rustls::{HandshakeData, QuicServerConfig},
+    Connecting, Connection, ConnectionError, EndpointConfig, Incoming, crypto::rustls::HandshakeData,
 };
-use ring::{
-    hkdf, hmac,
-    rand::{SecureRandom, SystemRandom},
-};
+use ring::{hmac, rand::SystemRandom};
 use rustls::pki_types::CertificateDer;
 use tokio::{sync::Notify, task::spawn_local, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    accept::listener_filters::{self, AdmissionState},
-    config::{Http2Limits, TlsVersion},
+    accept::listener_filters::AdmissionState,
+    config::TlsVersion,
     generation::{session::AdmittedConnection, state::WorkerConfig},
-    http::h3::{
-        self,
-        endpoint::{random_secret, transport},
-        error_code,
-        windows::{self, StreamWindow},
-    },
+    http::h3::{self, endpoint::random_secret, error_code, windows::StreamWindow},
     net::{close::CloseReason, port_key::PortKey},
     port::{
         ListenerRef, ListenerState, LocalPort, ServerName, admit,
@@ -42,7 +33,7 @@ use crate::{
         tls_client::TlsClient,
     },
     quic::{
-        connection_id::{CidGenerator, CidKey, Owner},
+        connection_id::{CidGenerator, Owner},
         hot_restart::OldProcess,
         socket::{DatagramRouter, LocalRuntime, WorkerSocket},
     },
@@ -135,7 +126,8 @@ impl Drop for ClientGuard {
 }
 
 impl Endpoint {
-    /// Creates the endpoint. `old_process` returns the channel to the process that owned the sockets before a hot restart.
+    /// Creates a worker's QUIC endpoint for a port. `old_process` returns the channel to the process that owned the
+    /// sockets before a hot restart.
     pub(crate) fn open(
         worker: &Worker,
         listener: &ListenerState,

@@ -29,7 +29,7 @@ pub(super) struct AttemptRecord {
 }
 
 impl AttemptLog {
-    /// Records the times of all attempts from now on.
+    /// Enables tracing: records the start and end times of all upstream attempts from now on.
     pub(super) fn enable_tracing(&self) {
         *self.attempts.borrow_mut() = Some(Vec::new());
     }
@@ -78,7 +78,7 @@ impl AttemptLog {
         self.tries.get()
     }
 
-    /// Returns the number of tries, the last target and the attempts, and resets them.
+    /// Returns the number of upstream attempts, the last target tried and the details of each attempt, and resets them.
     pub(super) fn take(&self) -> (u32, Option<Address>, Vec<AttemptRecord>) {
         self.selection_started_at.set(None);
         (self.tries.take(), self.last_target.take(), self.attempts.take().unwrap_or_default())

@@ -25,9 +25,10 @@ use crate::{
     services::Services,
 };
 
-/// Text size in bytes at which a batch is submitted to the writer without waiting for the next clock tick.
+/// Text size in bytes at which a batch of access log records is submitted to the writer thread without waiting for the
+/// next clock tick.
 const BATCH_BYTES: usize = 32 * 1024;
-/// Number of records at which a batch is submitted to the writer.
+/// Number of access log records at which a batch is submitted to the writer thread.
 const BATCH_RECORDS: usize = 256;
 /// Maximum length of a header value in a record, in bytes. Longer values are truncated.
 const VALUE_BYTES_MAX: usize = 4 * 1024;
@@ -65,11 +66,11 @@ pub(crate) struct RecordBuilder {
 /// What to do with a header that identifies a request (`X-Request-Id` or `traceparent`).
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum IdHeaderAction {
-    /// Leave the header as the client sent it, or absent.
+    /// Leave the `X-Request-Id` or `traceparent` header as the client sent it, or absent.
     #[default]
     Keep,
     Generate,
-    /// Replace an invalid value from the client.
+    /// Replace the client's invalid `X-Request-Id` or `traceparent` header.
     Replace,
     /// Add a span of this proxy to the client's trace.
     Continue,
@@ -146,7 +147,7 @@ impl Recycle for RecordBuilder {
 }
 
 impl RecordBuilder {
-    /// Starts a record for the app `source`.
+    /// Starts an access log record for the app `source`.
     pub(crate) fn new(
         services: &Services,
         log: &Rc<WorkerLog>,
@@ -160,14 +161,15 @@ impl RecordBuilder {
         log_record
     }
 
-    /// Makes this the record of a TCP or UDP session.
+    /// Marks this access log record as that of a TCP or UDP session.
     pub(crate) fn begin_session(&mut self, protocol: Protocol) {
         self.start = Some(Instant::now());
         (self.entry.kind, self.entry.protocol) =
             (Kind::Session, if protocol == Protocol::Udp { "UDP" } else { "TCP" });
     }
 
-    /// Makes this the record of a request in this HTTP version, which is traced if it has a span.
+    /// Marks this access log record as that of a request with the given HTTP version. The request is traced if it has a
+    /// span.
     pub(crate) fn begin_request(&mut self, version: &'static str, span: Option<Box<Span>>) {
         self.entry.protocol = version;
         if span.is_some() {
@@ -176,7 +178,7 @@ impl RecordBuilder {
         }
     }
 
-    /// `port` is the port that the client connected to.
+    /// Records the client's address and TLS version. `port` is the port that the client connected to.
     pub(crate) fn set_client(&mut self, client: Option<IpAddr>, port: u16, tls: Option<TlsVersion>) {
         (self.entry.client, self.entry.port, self.entry.tls) = (client, port, tls);
     }
@@ -234,7 +236,7 @@ impl RecordBuilder {
         }
     }
 
-    /// Appends a text field. Fields must be added in their declaration order.
+    /// Appends a text field to the access log record. Fields must be added in their declaration order.
     fn push_text(&mut self, text: TextField, value: &[u8]) {
         let value = &value[..value.len().min(usize::from(u16::MAX))];
         self.entry.text_lengths[text as usize] = u16::try_from(value.len()).expect("the value was truncated");
@@ -323,7 +325,7 @@ impl RecordBuilder {
         self.commit();
     }
 
-    /// Turns the record of a request into that of a tunnel, which is finished later.
+    /// Converts the access log record of a request into that of a tunnel, which is finished later.
     pub(crate) fn start_tunnel(
         &mut self,
         status: u16,

@@ -15,7 +15,7 @@ use crate::{
     net::address::Address,
 };
 
-/// The bytes that need no escape in any format.
+/// The bytes that need no escaping in any access log format.
 static UNESCAPED: ByteSet = ByteSet::range(b' '..=b'~').without(b"\"\\");
 
 /// Writes the log line for a record, without the trailing newline.
@@ -39,7 +39,7 @@ pub(super) fn write(record: Record<'_>, config: &LogConfig, out: &mut Vec<u8>) {
 enum FieldValue<'a> {
     None,
     Text(&'a [u8]),
-    /// Text that needs no escapes.
+    /// A log field value whose text needs no escaping.
     Plain(&'a str),
     Number(u64),
     Time(u64),

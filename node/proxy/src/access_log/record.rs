@@ -20,7 +20,7 @@ macro_rules! reasons {
         pub enum Reason { $($(#[$doc])* $name,)* }
 
         impl Reason {
-            /// All reasons.
+            /// All reasons why a request or session can end.
             pub const ALL: &'static [Self] = &[$(Self::$name,)*];
 
             /// The value of the `end` field in the access log.
@@ -75,11 +75,12 @@ reasons! {
     RateLimited "rate_limited",
     /// A concurrency limit was reached, and the queue was full or the wait too long (503).
     Busy "busy",
-    /// A layer of the embedding program failed (500).
+    /// A middleware layer of the program that embeds the proxy failed (500).
     LayerFailed "layer_failed",
     /// A WebAssembly filter failed (500).
     FilterFailed "filter_failed",
-    /// The proxy aborted it: a drain deadline passed, or its target failed a health check with `close_sessions`.
+    /// The proxy aborted the request or session: a drain deadline passed, or its target failed a health check with
+    /// `close_sessions`.
     Cut "cut",
 }
 
@@ -162,7 +163,7 @@ pub(crate) struct LogSource {
     pub(super) generates_trace_ids: bool,
     /// Whether tracing is configured for the app, so that the proxy makes the sampling decision.
     pub(super) samples_traces: bool,
-    /// Names of the routes, in file order.
+    /// Names of the app's routes, in the order of its configuration file.
     pub(super) routes: Vec<Box<str>>,
 }
 
@@ -198,7 +199,7 @@ pub(super) struct Entry {
     pub(super) kind: Kind,
     /// When the request or session ended.
     pub(super) ended_at: Option<Instant>,
-    /// Index into the batch's `sources`.
+    /// Index of the record's app and generation in the batch's `sources`.
     pub(super) source: u32,
     pub(super) client: Option<IpAddr>,
     pub(super) port: u16,
@@ -213,26 +214,27 @@ pub(super) struct Entry {
     pub(super) tls: Option<TlsVersion>,
     pub(super) route: Option<u32>,
     pub(super) reason: Reason,
-    /// Whether the record is written to the app's log sink, and not only published to readers.
+    /// Whether the access log record is written to the app's log sink, and not only published to clients that stream
+    /// the log.
     pub(super) is_for_sink: bool,
-    /// Whether the record is published to readers, and not only exported as a trace.
+    /// Whether the access log record is published to clients that stream the log, and not only exported as a trace.
     pub(super) is_for_readers: bool,
     /// The span of the request; `None` if it is not traced.
     pub(super) span: Option<Box<Span>>,
     /// Length of each text field, in bytes.
     pub(super) text_lengths: [u16; TEXT_FIELDS],
-    /// The part of the batch's text that belongs to this record.
+    /// The byte range of this access log record in the text buffer that its batch shares.
     pub(super) text: Range<u32>,
 }
 
-/// Records of one worker, in the order in which they ended.
+/// A batch of access log records from one worker, in the order in which their requests or sessions ended.
 #[derive(Default)]
 pub struct Batch {
     /// Proxy-wide sequence number of the first record, starting at 1. Lost records also consume sequence numbers.
     pub(super) first_sequence: u64,
     /// How many records were lost before this batch.
     pub(super) lost: u64,
-    /// How many of the lost records were traced.
+    /// How many of the access log records lost before this batch belonged to traced requests.
     pub(super) traces_lost: u64,
     pub(super) sources: Vec<Arc<LogSource>>,
     pub(super) entries: Vec<Entry>,
@@ -271,7 +273,7 @@ impl Batch {
         self.entries.len()
     }
 
-    /// Returns the memory that the batch needs, in bytes.
+    /// Returns the memory that this batch of access log records uses, in bytes.
     pub(super) fn size(&self) -> usize {
         let spans = self.entries.iter().filter_map(|entry| entry.span.as_ref()).map(|span| span.size());
         let entries = self.entries.capacity() * size_of::<Entry>();
@@ -308,7 +310,8 @@ impl<'a> Record<'a> {
         micros(self.system_time(self.entry.ended_at).duration_since(UNIX_EPOCH).unwrap_or_default())
     }
 
-    /// Converts an instant to wall-clock time. `None` gives the time at which the writer received the batch.
+    /// Converts an instant to wall-clock time. `None` gives the time at which the access log writer received the
+    /// record's batch.
     pub(super) fn system_time(&self, at: Option<Instant>) -> SystemTime {
         let Some((reference, wall_clock)) = self.batch.clock_reference else { return UNIX_EPOCH };
         let ago = at.map_or(Duration::ZERO, |at| reference.saturating_duration_since(at));

@@ -36,7 +36,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(super) struct Lines {
     text: Vec<u8>,
-    /// Where in `text` each line ends.
+    /// The offset in `text` at which each log line ends.
     ends: Vec<usize>,
 }
 

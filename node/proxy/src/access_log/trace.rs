@@ -108,7 +108,7 @@ impl Traces {
         self.batches.recv().await
     }
 
-    /// Returns a batch that is already queued, without waiting.
+    /// Returns a batch of traced requests that is already queued, without waiting.
     pub fn take(&mut self) -> Option<Arc<Batch>> {
         self.batches.try_recv().ok()
     }
@@ -149,7 +149,7 @@ pub struct Attempt<'a> {
 }
 
 impl Batch {
-    /// The traced requests.
+    /// Iterates over the traced requests in this batch of access log records.
     pub fn traces(&self) -> impl Iterator<Item = Trace<'_>> {
         self.all_records().filter_map(|record| Some(Trace { record, span: record.entry.span.as_deref()? }))
     }

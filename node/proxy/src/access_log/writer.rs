@@ -36,11 +36,11 @@ struct SinkHandle {
 struct Writer {
     sinks: BTreeMap<LogTo, SinkHandle>,
     tasks: JoinSet<()>,
-    /// Sequence number of the last record.
+    /// Sequence number of the last access log record that the writer has processed.
     last_sequence: u64,
 }
 
-/// Starts the writer thread. It exits when the log is dropped.
+/// Starts the access log writer thread. It exits when the access log is dropped.
 pub(crate) fn start(log: &Arc<AccessLog>, inbox: mpsc::Receiver<WriterMessage>) -> io::Result<()> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let log = Arc::downgrade(log);

@@ -15,7 +15,7 @@ use x509_parser::{
 };
 
 use super::pem::Pem;
-use crate::{certificate::CertificateInfo, secret::Secret};
+use crate::secret::Secret;
 
 /// Parses a chain and its key from a single PEM text. `name` is used in error messages.
 pub(crate) fn parse(name: &str, pem: &Secret<Vec<u8>>) -> Result<CertifiedKey, String> {
@@ -158,7 +158,7 @@ fn common_name(subject: &X509Name<'_>) -> Option<String> {
 /// The index of a certificate in its file, and its private key, both as a signing key and in DER.
 type KeyMatch = (usize, Arc<dyn SigningKey>, PrivateKeyDer<'static>);
 
-/// Finds the certificate that one of `keys` belongs to. `Err`: none of the keys can be used at all.
+/// Finds the certificate that one of the private keys in `keys` belongs to. Fails if none of the keys is usable.
 fn match_key(
     certificates: &[ParsedCertificate],
     keys: Vec<PrivateKeyDer<'static>>,

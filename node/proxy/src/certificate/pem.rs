@@ -20,10 +20,11 @@ use crate::{
 
 const BEGIN: &[u8] = b"-----BEGIN ";
 const END: &[u8] = b"-----END ";
-/// The dashes at either end of a BEGIN or END line.
+/// The dashes at either end of a PEM BEGIN or END line.
 const DASHES: &[u8] = b"-----";
 
-/// Accepts base64 without padding, as some programs write it. Truncation is detected by the DER length instead.
+/// A base64 decoder that accepts PEM without padding, as some programs write it. Truncation is detected by the DER
+/// length instead.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &alphabet::STANDARD,
     GeneralPurposeConfig::new()
@@ -37,17 +38,17 @@ pub(crate) struct Pem<'a> {
     items: Vec<Item>,
 }
 
-/// One certificate, key or other object of a file.
+/// One certificate, key or other object in a PEM or DER file.
 #[derive(Debug, PartialEq, Eq)]
 struct Item {
     kind: Kind,
-    /// The line on which the object begins, counted from 1.
+    /// The line of the PEM file on which the object begins, counted from 1.
     line: usize,
-    /// The DER content. Empty for kinds that are not used.
+    /// The DER content of a PEM object. Empty for object types that the proxy does not use.
     der: Secret<Vec<u8>>,
 }
 
-/// The kind of an object in a file.
+/// The type of an object in a PEM or DER file, such as a certificate or a private key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Certificate,
@@ -60,11 +61,11 @@ enum Kind {
     Bundle,
     Csr,
     PublicKey,
-    /// Any other object, which is not needed here, such as key parameters or a CRL.
+    /// A PEM object of a type that the proxy does not use, such as key parameters or a CRL.
     Other,
 }
 
-/// Why a file cannot be parsed, and at which line.
+/// Why a PEM or DER file cannot be parsed, and at which line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct ParseError {
     line: usize,
@@ -82,7 +83,7 @@ impl Pem<'_> {
         Pem::parse(path, &watch::read(path)?)
     }
 
-    /// Parses the content of a file. `path` is only used in error messages.
+    /// Parses the content of a PEM or DER file. `path` is only used in error messages.
     pub(crate) fn parse<'a>(path: &'a Path, content: &Secret<Vec<u8>>) -> Result<Pem<'a>, String> {
         match parse_items(content.reveal()) {
             Ok(items) => Ok(Pem { path, items }),
@@ -161,7 +162,7 @@ impl Pem<'_> {
     }
 }
 
-/// Parses the objects of a file. This and the functions below it are pure.
+/// Parses the certificates, keys and other objects of a PEM or DER file, without any I/O.
 fn parse_items(text: &[u8]) -> Result<Vec<Item>, ParseError> {
     if let Some(kind) = raw_der_kind(text) {
         return Ok(vec![Item { kind, line: 1, der: Secret::new(text.to_vec()) }]);
@@ -196,7 +197,7 @@ fn parse_items(text: &[u8]) -> Result<Vec<Item>, ParseError> {
     }
 }
 
-/// Checks the text between two objects, which may be anything except a malformed or unmatched BEGIN or END line.
+/// Checks the text between two PEM objects, which may be anything except a malformed or unmatched BEGIN or END line.
 fn check_between(text: &[u8], range: std::ops::Range<usize>) -> Result<(), ParseError> {
     let between = &text[range.clone()];
     // Word processors turn short dashes into long ones: U+2010 to U+2015, and U+2212.

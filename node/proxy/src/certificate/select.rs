@@ -3,7 +3,7 @@
 /// Where a certificate comes from, in the order of preference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
-    /// Provided by an operator: an import, a secret or a file.
+    /// A certificate provided by an operator, through an import, a secret or a file.
     Imported,
     Acme,
     Internal,
@@ -58,7 +58,8 @@ pub struct Rank {
 }
 
 impl Rank {
-    /// The rank of a certificate that an app lists explicitly. It ranks as an import, regardless of its origin.
+    /// Returns the selection priority of a certificate that an app lists explicitly. It ranks like an imported
+    /// certificate, regardless of its origin.
     pub fn listed(validity: Validity, is_wildcard: bool) -> Rank {
         Rank { fit: Fit::Requested, validity, kind: Kind::Imported, is_wildcard }
     }
@@ -75,7 +76,7 @@ impl Validity {
     }
 }
 
-/// Ranks a certificate for an app. `None`: the app never serves it.
+/// Returns the selection priority of a certificate for an app, or `None` if the app must never serve it.
 pub fn rank(request: Request, candidate: Candidate) -> Option<Rank> {
     let Candidate { kind, validity, is_wildcard, is_named_for_host, is_removed } = candidate;
     let fit = match (request, kind) {

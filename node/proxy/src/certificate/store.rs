@@ -25,7 +25,7 @@ pub struct Entry {
     pub name: String,
     pub kind: Kind,
     pub facts: CertificateInfo,
-    /// Unique among all entries.
+    /// A version number that is unique among all certificate store entries.
     pub(crate) version: u64,
     /// PEM of the chain and the key; empty if `key` was set from the start.
     pem: Secret<Vec<u8>>,
@@ -39,20 +39,20 @@ pub struct Store(Arc<RwLock<Index>>);
 #[derive(Default)]
 struct Index {
     by_name: HashMap<String, Arc<Entry>>,
-    /// All entries, in the order of preference for clients that send no known server name.
+    /// All stored certificates, in the order of preference for clients that send no known server name.
     in_order: BTreeMap<(Kind, String), Arc<Entry>>,
-    /// The entries for each host or wildcard, sorted by name.
+    /// The stored certificates for each host or wildcard, sorted by name.
     by_host: HashMap<String, Vec<Arc<Entry>>>,
     /// The most recently removed certificate for each host or wildcard, kept as a fallback.
     removed: HashMap<String, Arc<Entry>>,
 }
 
-/// Certificates with their ranks.
+/// Candidate certificates for a host, each with its selection priority.
 pub type Ranked = Vec<(Rank, Arc<Entry>)>;
 
 impl Entry {
-    /// Creates an entry from PEM. An entry without a key can be selected, but not served. `None` if the chain cannot be
-    /// parsed.
+    /// Creates a certificate store entry from PEM. An entry without a private key can be selected, but not served.
+    /// Returns `None` if the chain cannot be parsed.
     pub fn new(name: &str, kind: Kind, chain: &str, key: &[u8]) -> Option<Entry> {
         let pem = Secret::new(if key.is_empty() { Vec::new() } else { [chain.as_bytes(), key].concat() });
         Some(Entry {
@@ -187,8 +187,8 @@ pub fn wildcard_of(host: &str) -> Option<String> {
     (label != "*" && host.parse::<IpAddr>().is_err()).then(|| format!("*.{parent}"))
 }
 
-/// Prints no content: the configuration digest is computed from the `Debug` output, and must not change with the
-/// certificates.
+/// Omits the stored certificates: the configuration digest is computed from the `Debug` output, and must not change
+/// with them.
 impl fmt::Debug for Store {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Store")

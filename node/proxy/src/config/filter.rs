@@ -11,15 +11,15 @@ pub use flotilla_spec::FilterFailure;
 /// A filter of an app: a WebAssembly module that implements the proxy-wasm 0.2 ABI, as Envoy's filters do.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FilterConfig {
-    /// Name for logs and metrics, unique within the app.
+    /// Name of the WebAssembly filter for logs and metrics, unique within the app.
     pub name: Arc<str>,
     pub module: FilterModule,
     /// Plugin configuration that is passed to the module. The module defines its format.
     pub settings: Bytes,
     pub failure: FilterFailure,
-    /// Timeout for one call into the module.
+    /// Timeout for one call into the filter's WebAssembly module.
     pub timeout: Duration,
-    /// Memory limit of the module on each worker, in bytes.
+    /// Memory limit of the filter's WebAssembly module on each worker, in bytes.
     pub max_memory_bytes: u64,
 }
 
@@ -60,12 +60,12 @@ impl FilterModule {
         &self.bytes
     }
 
-    /// Whether this is the only reference to the module's bytes.
+    /// Whether this is the only reference to the WebAssembly module's bytes.
     pub fn is_unique(&self) -> bool {
         self.bytes.is_unique()
     }
 
-    /// Returns the SHA-256 of the module's bytes.
+    /// Returns the SHA-256 digest of the WebAssembly module's bytes.
     pub fn digest(&self) -> [u8; 32] {
         self.digest
     }

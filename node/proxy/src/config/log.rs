@@ -18,7 +18,7 @@ pub struct LogConfig {
     pub sample: f64,
     /// Whether paths are written with their query.
     pub query: bool,
-    /// Name of this proxy in the lines; empty = none.
+    /// Name of this proxy node in access log lines; empty = none.
     pub node: Arc<str>,
 }
 
@@ -61,10 +61,10 @@ macro_rules! fields {
         pub enum LogField { $($(#[$doc])* $name,)* }
 
         impl LogField {
-            /// All fields, in their default order.
+            /// All access log fields, in their default order.
             pub const ALL: &'static [Self] = &[$(Self::$name,)*];
 
-            /// Name of the field in the lines.
+            /// Returns the field's name as it appears in access log lines.
             pub fn name(self) -> &'static str {
                 match self { $(Self::$name => $word,)* }
             }

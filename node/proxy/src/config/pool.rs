@@ -126,7 +126,7 @@ pub struct CheckConfig {
     pub fall: u32,
 }
 
-/// A TCP connection every 5 s.
+/// The default health check opens a TCP connection every 5 s.
 impl Default for CheckConfig {
     fn default() -> Self {
         Self {
@@ -143,24 +143,24 @@ impl Default for CheckConfig {
 /// Kind of a health check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CheckKind {
-    /// No checks; the endpoint is always available.
+    /// No health checks; the endpoint is always available.
     None,
-    /// Opens a connection.
+    /// A health check that opens a TCP connection.
     Tcp,
-    /// Sends a datagram.
+    /// A health check that sends a UDP datagram.
     Udp {
-        /// Content of the datagram.
+        /// Payload of the datagram that a UDP health check sends.
         send: String,
         /// Text that the response must contain. Empty: the check passes with or without a response, unless the port is
         /// reported unreachable.
         expect: String,
     },
-    /// Sends a GET request.
+    /// A health check that sends an HTTP GET request.
     Http {
         path: String,
         /// Host header of the check; `None` = the target's host as written.
         host: Option<String>,
-        /// Status codes that pass, as inclusive ranges.
+        /// HTTP status codes that pass the health check, as inclusive ranges.
         expect: Vec<(u16, u16)>,
     },
     /// Calls the endpoint's `grpc.health.v1` service over HTTP/2.

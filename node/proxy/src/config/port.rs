@@ -183,9 +183,9 @@ pub enum CertificateSource {
     Named { directory: PathBuf, name: String },
     /// All certificates in a directory, ordered by file name. It may be missing if there are other sources.
     Directory(PathBuf),
-    /// The first of these sources that has a certificate.
+    /// The first certificate source in the list that has a certificate.
     FirstOf(Vec<CertificateSource>),
-    /// The certificate of this name in a store.
+    /// The certificate with the given name in a certificate store.
     Stored { store: Store, name: String },
     /// For each host, the best certificate in a store for `request`, selected during the handshake. `hosts` are in
     /// lower case and may be wildcards; with [`Request::Any`], other server names are looked up as well.

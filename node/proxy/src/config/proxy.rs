@@ -43,7 +43,7 @@ pub struct ProxyConfig {
     pub names: NamesPolicy,
 }
 
-/// Defaults for a node that carries real traffic.
+/// Default proxy settings, suitable for production.
 impl Default for ProxyConfig {
     fn default() -> Self {
         Self {
@@ -81,7 +81,8 @@ pub enum NamesPolicy {
     /// The app that holds the host name keeps it until it releases it; preparing the other app's generation fails.
     #[default]
     FirstHolder,
-    /// Both generations are prepared, and the newest serving one gets the host name. For callers that number
-    /// generations across all apps, and themselves ensure that no host name stays claimed twice.
+    /// If two apps configure the same host name on a port, both generations are prepared, and the newest serving one
+    /// gets the name. For callers that number generations across all apps, and themselves ensure that such a conflict
+    /// is temporary.
     NewestGeneration,
 }

@@ -25,7 +25,7 @@ pub struct RouteConfig {
     /// Condition as a CEL expression over `request.method`, `.path`, `.host`, `.headers`, `.query` and `source.ip`. A
     /// request for which it cannot be evaluated does not match, and is counted.
     pub expr: Option<String>,
-    /// Destination of the requests.
+    /// Destination of the requests that match the route.
     pub to: RouteTo,
     /// How long a whole request may take; zero = no limit. `None`: [`super::Timeouts::request`] applies.
     pub timeout: Option<Duration>,
@@ -46,7 +46,7 @@ pub struct RouteConfig {
 /// Condition on the path of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PathMatch {
-    /// The whole path is equal to this one.
+    /// Matches if the whole request path equals the given path.
     Exact(String),
     /// The path begins with these segments: `/v1` matches `/v1` and `/v1/x`, but not `/v10`.
     Prefix(String),
@@ -86,7 +86,7 @@ pub struct SplitConfig {
 pub struct MirrorConfig {
     /// Pool that gets the copies: a key of [`super::AppConfig::pools`].
     pub pool: String,
-    /// Percentage of the requests to copy, 0 to 100.
+    /// Percentage of the requests to mirror, 0 to 100.
     pub percent: u8,
     /// Maximum size of a mirrored request body, in bytes. A request with a larger body is not mirrored.
     pub body_bytes_max: u64,

@@ -3,15 +3,11 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
-    rc::Rc,
     sync::{Arc, Weak},
 };
 
 use sha2::{Digest as _, Sha256};
-use tokio_util::{
-    sync::{CancellationToken, DropGuard},
-    task::TaskTracker,
-};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{PrepareError, files::preflight::preflight, port_keys};
 use crate::{
@@ -35,13 +31,11 @@ use crate::{
     port::{HostClaims, admit::AccessRules, listener_filters::ListenerFilters},
     tls::upstream::UpstreamTransport,
     upstream::{
-        Endpoint, Exclusions, PoolContext, Resolver, Upstream, Weights,
+        Exclusions, PoolContext, Resolver, Upstream, Weights,
         balance::Strategies,
         concurrency_limit::ConcurrencyLimits,
-        conn_pool::LocalEndpoint,
         pool::{Pool, RunningPool},
     },
-    worker::Worker,
 };
 
 /// Maximum size of a configuration in its canonical form, in bytes. The largest possible spec needs about a quarter of it.
@@ -391,7 +385,7 @@ fn start_pool(
 }
 
 impl Generation {
-    /// Returns the generation as it was before it was prepared, so that it can be prepared again.
+    /// Returns the compiled configuration of this generation, so that it can be prepared again.
     pub(crate) fn compiled(&self) -> Compiled {
         let pools = self.pools.iter().map(|pool| (pool.name.to_string(), PoolConfig::clone(&pool.config)));
         let config = AppConfig { pools: pools.collect(), ..self.config.clone() };

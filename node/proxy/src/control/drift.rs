@@ -22,7 +22,7 @@ pub struct Drift {
 /// How a port differed from its desired state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DriftKind {
-    /// New sessions and requests of the port went to another generation, or to none (`None`).
+    /// New sessions and requests on the port were routed to the wrong generation, or to none (`None`).
     LedElsewhere { to: Option<u64> },
     /// A worker did not accept connections on the port.
     NotAccepting { worker: usize },
@@ -58,8 +58,9 @@ impl ControlState {
             .collect()
     }
 
-    /// Detects and corrects drift. `expected` holds the listeners that were listening before the workers were queried,
-    /// and `accepting` the workers' responses. Ports that changed in between are left to the next check.
+    /// Detects and corrects differences between the actual and the desired state of ports. `expected` holds the
+    /// listeners that were listening before the workers were queried, and `accepting` the workers' responses. Ports
+    /// that changed in between are left to the next check.
     pub(crate) fn repair_drift(
         &mut self,
         expected: &BTreeSet<u64>,

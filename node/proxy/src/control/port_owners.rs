@@ -27,17 +27,19 @@ pub(super) struct Port {
     pub(super) sessions_aborted: bool,
     /// The apps on the port. They are boxed, because even a `BTreeMap` with one entry allocates space for eleven.
     pub(super) owners: BTreeMap<Arc<str>, Box<PortOwner>>,
-    /// For each host name, the app whose generations hold it.
+    /// For each host name on the port, the app whose generations have reserved it.
     held: HashMap<HostClaim, Arc<str>>,
-    /// Additional holders of a host name: apps that are prepared while the current holder has not released it yet.
+    /// For each host name, the prepared apps that are waiting for the app that has reserved it to release it.
     waiting_holders: BTreeMap<HostClaim, BTreeSet<Arc<str>>>,
-    /// Maps host names to the apps that serve the port or are still leaving it.
+    /// Maps host names to the apps that serve the port, including those that no longer need it but still receive its
+    /// traffic.
     names: HostTable,
     catch_all: Option<Arc<PortBinding>>,
-    /// Number of apps that the port routes to, including those that are leaving (counted again in `closing_count`).
+    /// Number of apps that the port routes to, including those that are being removed from it (counted again in
+    /// `closing_count`).
     routed_count: usize,
     closing_count: usize,
-    /// Current options of the sockets.
+    /// The socket options currently set on the port's listening sockets.
     options: Option<SocketOptions>,
     /// The app that switched generations last, and so has the newest port-wide settings.
     last_switched: Option<Arc<str>>,
@@ -47,7 +49,7 @@ pub(super) struct Port {
 pub(super) enum PortStage {
     Bound,
     Listening,
-    /// The workers are releasing the port.
+    /// The workers are releasing the port's listening sockets.
     Releasing,
 }
 
@@ -63,14 +65,16 @@ pub(super) struct PortOwner {
     /// The claimed host names that the port's host table currently routes to this app.
     routed: HashSet<HostClaim>,
     takes_all_alone: bool,
-    /// See [`ActiveConfig::is_restricted`].
+    /// Whether the app rejects some clients by address or certificate before their first request; see
+    /// [`ActiveConfig::is_restricted`].
     is_restricted: bool,
 }
 
 /// The host names that the serving generations of an app claim on a port.
 pub(super) struct ServingClaims {
     pub(super) names: HashMap<HostClaim, ClaimRank>,
-    /// See [`HostClaims::is_catch_all_if_exclusive`].
+    /// Whether the app also handles all other host names while it is the only app on the port; see
+    /// [`HostClaims::is_catch_all_if_exclusive`].
     pub(super) takes_all_alone: bool,
 }
 
@@ -88,7 +92,7 @@ pub(super) enum OwnerStage {
     /// No generation of the app serves the port yet.
     Waiting,
     Serving,
-    /// The app no longer needs the port, but still receives its traffic until the close horizon has passed.
+    /// The app no longer needs the port, but still receives its traffic until the port's close delay has passed.
     Closing {
         since: Instant,
         until: Instant,
@@ -233,7 +237,8 @@ impl Port {
         }
     }
 
-    /// Returns the claimed host names that the app wins, and takes them from the apps that served them until now.
+    /// Returns the host names for which this app has the highest priority on the port, and takes them over from the
+    /// apps that served them until now.
     fn acquire_hosts(
         &mut self,
         app: &Arc<str>,
@@ -265,7 +270,8 @@ impl Port {
         names
     }
 
-    /// Reassigns host names that an app gives up to the highest-ranked other app that claims them, or removes them.
+    /// Reassigns each host name that an app releases to the highest-priority other app configured for it, or removes it
+    /// from the port.
     fn reassign_hosts(&mut self, app: &Arc<str>, names: &HashSet<HostClaim>) {
         for claim in names {
             let candidates = self.holders(claim).filter_map(|other| {
@@ -360,7 +366,8 @@ impl Port {
             .then(|| Effect::StartFilters { listener_id: self.listener.id, binding: Arc::clone(binding) })
     }
 
-    /// Sets the options of the sockets. A change applies to connections that are accepted from then on.
+    /// Sets the options of the port's listening sockets. A change applies to connections that are accepted from then
+    /// on.
     pub(super) fn set_options(&mut self, options: &SocketOptions) {
         if self.options.as_ref() == Some(options) {
             return;
@@ -377,7 +384,7 @@ impl Port {
         }
     }
 
-    /// Takes the next step for one app on the port. Returns true if the port itself must be closed now.
+    /// Advances the lifecycle state of one app on the port. Returns true if the port itself must be closed now.
     pub(super) fn reconcile(&mut self, app: &Arc<str>, now: Instant, horizon: Duration) -> bool {
         let others_hold = || self.owners.iter().any(|(name, other)| name != app && other.is_held());
         let Some(port_owner) = self.owners.get(app) else { return false };
@@ -424,7 +431,8 @@ impl Port {
         false
     }
 
-    /// Whether a leaving app's port-wide settings differ from those of the apps that stay.
+    /// Whether an app that is being removed from a shared port has port-wide settings that differ from those of the
+    /// remaining apps.
     fn is_outdated(&self, leaving: &PortOwner) -> bool {
         let stays = |other: &&PortOwner| other.stage == OwnerStage::Serving && other.is_held();
         // Prefer the app that introduced the new settings: all others may be about to leave as well.
@@ -456,7 +464,8 @@ impl Port {
         self.stage = PortStage::Releasing;
     }
 
-    /// Returns the apps that are leaving the port, each with the start and the end of its closing period.
+    /// Returns the apps that are being removed from the port, each with the start and the end of the period in which it
+    /// still receives traffic.
     pub(super) fn closing(&self) -> impl Iterator<Item = (&Arc<str>, Instant, Instant)> {
         let some = if self.closing_count > 0 { Some(&self.owners) } else { None };
         some.into_iter().flatten().filter_map(|(app, port_owner)| match port_owner.stage {

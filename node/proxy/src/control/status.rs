@@ -7,8 +7,8 @@ use crate::{config::TransportProtocol, generation::stats::GenerationStats, upstr
 /// Lifecycle phase of a generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// Ready to serve. This includes a generation that served until another one replaced it: it stays warm and can
-    /// serve again immediately.
+    /// The generation is ready to serve. This includes one that served until another replaced it: it stays loaded and
+    /// can serve again immediately.
     Prepared,
     /// The generation receives the new sessions and requests of its ports.
     Serving,
@@ -75,7 +75,7 @@ pub enum PrepareError {
         port: u16,
         carrier: TransportProtocol,
         source: io::Error,
-        /// Name of the process that has the port, if it could be found.
+        /// Name of the process that is already bound to the port, if it could be found.
         owner: Option<String>,
     },
 }

@@ -49,7 +49,7 @@ impl Fixture {
         self.reconcile();
     }
 
-    /// Takes the steps that are due, and returns the ports that close.
+    /// Reconciles the proxy's control state, and returns the ports that must be closed.
     fn reconcile(&mut self) -> Vec<PortKey> {
         let effects = self.state.reconcile(self.now, HORIZON);
         let closes = effects.into_iter().filter_map(|effect| match effect {

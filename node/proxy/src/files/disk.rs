@@ -14,12 +14,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long one operation may take.
+/// How long one file system operation may take.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum number of operations that may hang at once, each blocking a thread. Beyond that, every operation fails.
+/// Maximum number of file system operations that may hang at once, each blocking a thread. Beyond that, every operation
+/// fails.
 const HUNG_MAX: usize = 256;
 
-/// The operations in progress, at most one for each thread.
+/// The file system operations in progress, at most one for each thread.
 static PENDING: Mutex<Vec<Pending>> = Mutex::new(Vec::new());
 
 type Job = Box<dyn FnOnce() + Send>;
@@ -27,7 +28,7 @@ type Job = Box<dyn FnOnce() + Send>;
 thread_local! {
     /// The helper thread that runs this thread's file operations. It exits when the sender is dropped.
     static HELPER: RefCell<Option<mpsc::SyncSender<Job>>> = const { RefCell::new(None) };
-    /// Whether this thread runs a [`batch`].
+    /// Whether this thread is running a [`batch`] of file system operations.
     static IS_BATCH: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -37,7 +38,7 @@ struct Pending {
     started: Instant,
 }
 
-/// Removes the operation of this thread from [`PENDING`] when dropped.
+/// A guard that removes this thread's file system operation from [`PENDING`] when dropped.
 struct PendingGuard;
 
 impl Pending {
@@ -90,8 +91,8 @@ pub(crate) fn open_regular(path: &Path, options: &mut OpenOptions) -> io::Result
     if file.metadata()?.is_file() { Ok(file) } else { Err(not_regular()) }
 }
 
-/// Runs an operation on this thread, unless an earlier one on the same path still hangs. For callers that can afford to
-/// block a thread and have their own timeout.
+/// Runs a file system operation on this thread, unless an earlier one on the same path still hangs. For callers that
+/// can afford to block a thread and have their own timeout.
 pub(crate) fn tracked<T>(path: &Path, operation: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
     {
         let mut pending = pending();

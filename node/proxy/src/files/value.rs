@@ -8,7 +8,7 @@ use std::{fmt, path::Path, sync::Arc};
 use arc_swap::ArcSwap;
 
 const PREFIX: &str = "secret:";
-/// Maximum length of a value, in bytes: the same as for a literal value in a route.
+/// Maximum length of a header value that is read from a secret, in bytes: the same as for a literal value in a route.
 const VALUE_BYTES_MAX: usize = 4 * 1024;
 
 /// The content of a secret as a header value. It is updated when the file changes, and keeps the last valid content.
@@ -42,12 +42,12 @@ impl SecretValue {
         }
     }
 
-    /// Calls `use_value` with the current value, which must not be logged.
+    /// Calls `use_value` with the secret's current value, which must not be logged.
     pub(crate) fn with<T>(&self, use_value: impl FnOnce(&[u8]) -> T) -> T {
         use_value(&self.0.load())
     }
 
-    /// Compares in a time that does not depend on where the values differ.
+    /// Compares the secret with `other`, in a time that does not depend on where they differ.
     pub(crate) fn equals(&self, other: &[u8]) -> bool {
         self.with(|value| {
             let difference =

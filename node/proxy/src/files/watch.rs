@@ -55,8 +55,8 @@ impl FileStamp {
     }
 }
 
-/// The stamps of a set of files at the last check. Take the initial stamps before reading the files, so that the next
-/// check detects a change in between.
+/// The metadata of a set of files at the last check, used to detect changes. Take the initial metadata before reading
+/// the files, so that the next check detects a change in between.
 pub(crate) struct ChangeDetector(Mutex<Vec<FileStamp>>);
 
 impl ChangeDetector {
@@ -64,8 +64,8 @@ impl ChangeDetector {
         ChangeDetector(Mutex::new(stamps))
     }
 
-    /// Returns whether the files have changed since the last call. The new stamps are stored before the content is
-    /// validated, so that an invalid file is reported only once.
+    /// Returns whether the watched files have changed since the last call. Their new metadata is stored before the
+    /// content is validated, so that an invalid file is reported only once.
     pub(crate) fn detect_change(&self, current: Vec<FileStamp>) -> bool {
         let mut previous = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let has_changed = *previous != current;

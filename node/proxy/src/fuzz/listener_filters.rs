@@ -35,8 +35,8 @@ pub fn proxy_header(data: &[u8]) {
     }
 }
 
-/// Checks that more bytes do not change a final result, and that rustls finds the same SNI in every ClientHello that it
-/// accepts.
+/// Checks that further input does not change a final ClientHello parse result, and that rustls finds the same SNI in
+/// every ClientHello that it accepts.
 pub fn client_hello(data: &[u8]) {
     let whole = peek(data);
     for n in [1, 5, 6, 9, 43, data.len() / 2, data.len().saturating_sub(1)] {

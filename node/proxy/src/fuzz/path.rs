@@ -82,7 +82,7 @@ enum Slashes {
     Kept,
 }
 
-/// The segments that several kinds of servers find in a path. Shares no code with `http::path`.
+/// Returns the path segments as several kinds of HTTP servers would parse them. Shares no code with `http::path`.
 fn server_interpretations(path: &str) -> [Vec<Vec<u8>>; 5] {
     let split = |path: &[u8], separators: &[u8]| -> Vec<Vec<u8>> {
         path.split(|byte| separators.contains(byte)).skip(1).map(<[u8]>::to_vec).collect()

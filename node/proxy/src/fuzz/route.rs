@@ -51,7 +51,7 @@ pub fn http_route(data: &[u8]) {
     }
 }
 
-/// Checks that every rule that compiles can be evaluated, whatever the result.
+/// Checks that every CEL route condition that compiles can be evaluated, whatever the result.
 pub fn route_rule(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     let route = RouteConfig { expr: Some(text.to_owned()), ..RouteConfig::hosts("r", ["a"], "web") };

@@ -13,20 +13,20 @@ use crate::{
     http::filter::{FilterContext, Instance},
 };
 
-/// Maximum time that a filter may take to start. Some load thousands of rules.
+/// Maximum time that a WebAssembly filter may take to start. Some load thousands of rules.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The filters in use. Generations with an identical filter share it, including its runtime state.
 #[derive(Default)]
 pub(crate) struct Filters(Mutex<Vec<Weak<Filter>>>);
 
-/// A filter of an app.
+/// A WebAssembly filter of an app, shared by all workers.
 pub(crate) struct Filter {
     pub(crate) config: FilterConfig,
     program: Program<FilterContext>,
     setup: Arc<Setup>,
     spares: Mutex<Spares>,
-    /// The outcome of the latest attempt to start a spare instance.
+    /// The outcome of the latest attempt to start a spare instance of the WebAssembly filter.
     started: watch::Sender<StartOutcome>,
 }
 
@@ -118,15 +118,15 @@ impl Filter {
         self.spares.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns a receiver that is notified whenever an attempt to start a spare instance ends.
+    /// Returns a receiver that is notified whenever an attempt to start a spare instance of the WebAssembly filter
+    /// ends.
     pub(crate) fn subscribe(&self) -> watch::Receiver<StartOutcome> {
         self.started.subscribe()
     }
 
-    /// Takes an instance for a worker, and starts a new spare if none is left. Returns `None` if no instance is ready yet.
-    ///
-    /// Starting can be slow, so it runs on a blocking thread, one instance at a time: a filter that always fails ties
-    /// up no more than that thread.
+    /// Takes an instance of the WebAssembly filter for a worker, and starts a new spare if none is left. Returns `None`
+    /// if no instance is ready yet. Starting can be slow, so it runs on a blocking thread, one instance at a time: a
+    /// filter that always fails ties up no more than that thread.
     pub(crate) fn take(self: &Arc<Self>) -> Option<Instance> {
         let mut spares = self.spares();
         let instance = spares.ready.pop();

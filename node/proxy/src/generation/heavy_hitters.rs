@@ -37,7 +37,7 @@ pub(crate) struct HeavyHitterSketch {
 #[derive(Default)]
 struct Counts {
     total: u64,
-    /// Pairs of key and count; a count of 0 marks an empty slot.
+    /// The client keys tracked for heavy-hitter detection, each with its count; a count of 0 marks an empty slot.
     keys: [(u64, u64); TRACKED_KEYS],
 }
 

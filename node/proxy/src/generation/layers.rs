@@ -24,9 +24,9 @@ pub use crate::compat::layers::*;
 /// The body of a response that passes through a layer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LayerBody {
-    /// The endpoint's body, passed through unchanged.
+    /// The endpoint's response body, passed through unchanged.
     Passing,
-    /// These bytes, in place of the endpoint's body.
+    /// A response body that a middleware layer supplies in place of the endpoint's.
     Own(Bytes),
 }
 
@@ -56,7 +56,8 @@ pub struct Layers(BTreeMap<String, Factory>);
 type Factory = Arc<dyn Fn(Next) -> Next + Send + Sync>;
 
 impl Layers {
-    /// Registers a layer. It is applied once per worker and generation, and its services stay on one thread.
+    /// Registers a tower middleware layer under a name. It is applied once per worker and generation, and its services
+    /// stay on one thread.
     pub fn register<L>(&mut self, name: impl Into<String>, layer: L)
     where
         L: Layer<Next> + Send + Sync + 'static,
@@ -127,7 +128,7 @@ impl LayerBridge {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the request, once it has passed all layers.
+    /// Takes the HTTP request once it has passed through all middleware layers.
     pub(crate) fn take_request(&self) -> Option<Request<()>> {
         self.state().request.take()
     }

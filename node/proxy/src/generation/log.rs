@@ -14,8 +14,8 @@ use crate::{
 };
 
 impl WorkerConfig {
-    /// Starts the record of a TCP or UDP session. `client` returns its address, port and TLS version, and is called only
-    /// if the session is recorded.
+    /// Starts the access log record of a TCP or UDP session. `client` returns its address, port and TLS version, and is
+    /// called only if the session is recorded.
     pub(crate) fn log_session(
         &self,
         worker: &Worker,
@@ -74,7 +74,8 @@ impl WorkerConfig {
         }
     }
 
-    /// Whether the app has an access log or a reader. Traffic on a probe listener is never recorded.
+    /// Whether the app has an access log, or a client is streaming its log. Traffic on the private listeners for this
+    /// node's own probes is never recorded.
     fn is_logged(&self, worker: &Worker) -> bool {
         let config = &self.local.generation.config;
         (config.log.is_some() || worker.log.has_reader(&config.app)) && !self.shared.is_probe_listener

@@ -1,8 +1,7 @@
 //! State common to TCP sessions and HTTP connections: their permits, their metrics, and why they closed.
 
-use std::{os::fd::AsFd, rc::Rc, time::Duration};
+use std::{rc::Rc, time::Duration};
 
-use socket2::SockRef;
 use tokio::time::Instant;
 
 use crate::{
@@ -10,7 +9,6 @@ use crate::{
     limit::admission::{ConnectionPermit, Permit, SourcePermit},
     metrics::{AppMetrics, PortMetrics},
     net::close::CloseReason,
-    runtime::clock::Expiry,
 };
 
 /// An accepted connection. It is counted as active, and holds its permits, until it is dropped.

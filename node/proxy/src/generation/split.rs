@@ -21,7 +21,8 @@ pub(crate) struct SplitKey {
     pub(crate) is_request: bool,
 }
 
-/// What kind of source an address belongs to.
+/// Whether the address used for a traffic split was forwarded by a trusted proxy, or belongs to the direct peer or a
+/// known load balancer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AddressKind {
     /// A client address forwarded by a trusted proxy.
@@ -37,8 +38,8 @@ impl SplitKey {
         SplitKey { address, kind: AddressKind::Peer, is_request: false }
     }
 
-    /// Returns the key to hash for the split: the coarsest of address, connection and request that does not dominate
-    /// the traffic. `random` is the key of a request.
+    /// Returns the key to hash for a traffic split: the client address, or the connection if that address dominates the
+    /// traffic, or the request if that connection does too. `random` is the key of a request.
     fn hash_key(self, heavy_hitters: &HeavyHitters, random: u64) -> u64 {
         let address = address_bits(self.address.ip());
         if self.kind == AddressKind::Forwarded {
@@ -68,7 +69,8 @@ pub(crate) fn selects_newer(
     is_in_share(newer, percent, split_key.hash_key(heavy_hitters, random))
 }
 
-/// Compares `percent` with the upper half of the hash, scaled to 0..100 without the bias and the cost of a division.
+/// Whether a client key falls into the newer generation's share of a traffic split. Compares `percent` with the upper
+/// half of the key's hash, scaled to 0..100 without the bias and the cost of a division.
 fn is_in_share(newer: u64, percent: u8, key: u64) -> bool {
     ((mix(key ^ mix(newer)) >> 32) * 100) >> 32 < u64::from(percent)
 }
@@ -138,7 +140,7 @@ mod tests {
         }
     }
 
-    /// Returns how many of a thousand choices select the newer generation.
+    /// Returns how many of a thousand traffic split decisions select the newer generation.
     fn newer_per_thousand(
         percent: u8,
         heavy_hitters: &HeavyHitters,

@@ -5,7 +5,7 @@
 //! [`GenerationGuard`], which is two words and a count.
 
 use std::{
-    cell::{OnceCell, RefCell},
+    cell::OnceCell,
     net::IpAddr,
     rc::Rc,
     sync::{
@@ -19,7 +19,7 @@ use metrics::Counter;
 
 use crate::{
     access_log,
-    config::{AppConfig, CheckKind, HashOn, MetricsDetail, PoolConfig, PortConfig, Protocol},
+    config::{AppConfig, PortConfig, Protocol},
     generation::{
         filters::Filter,
         layers::Next,
@@ -30,18 +30,15 @@ use crate::{
         auth::{Auth, AuthPools},
         direct_response::Redirect,
         filter::LocalFilter,
-        headers::{self, ClientInfo},
+        headers::ClientInfo,
         route::Router,
     },
     limit::{admission::ConnectionLimit, rate_limit::RateLimiter},
     metrics::{AppMetrics, AuthMetrics, PortMetrics, TlsMetrics, UdpMetrics},
     port::{HostClaims, ListenerState, admit::AccessRules, listener_filters::ListenerFilters},
-    tls::{Tls, upstream::UpstreamTransport},
+    tls::Tls,
     upstream::{
-        self, EndpointSet, Upstream,
-        balance::{Balance, Candidates},
-        concurrency_limit::{ConcurrencyLimits, Permit, PoolLimits, Semaphore, WaitQueue, pick_spillover},
-        conn_pool::LocalEndpoint,
+        concurrency_limit::ConcurrencyLimits,
         connect::PendingQueue,
         pool::{LocalPool, Pool},
         retry,
@@ -49,7 +46,7 @@ use crate::{
     worker::Worker,
 };
 
-/// One compiled app. Immutable.
+/// The immutable, compiled configuration of one generation of an app.
 pub(crate) struct Generation {
     /// Process-wide unique id, which differs even between generations with the same app and generation number.
     pub(crate) uid: u64,
@@ -122,7 +119,8 @@ impl LocalUserCount {
         GenerationGuard(Rc::clone(self))
     }
 
-    /// Changes the count by a load and a store, not by an atomic addition: this worker is the only writer.
+    /// Adjusts this worker's count of sessions, requests and tunnels that use a generation. A load and a store replace
+    /// an atomic addition, because this worker is the only writer.
     fn adjust(&self, by: i64) {
         let cell = &self.shared.0[self.worker].0;
         cell.store(cell.load(Relaxed).wrapping_add_signed(by), Relaxed);
@@ -153,9 +151,9 @@ pub(crate) struct LocalGeneration {
     pub(crate) auth_metrics: Option<Rc<AuthMetrics>>,
     pub(crate) users: Rc<LocalUserCount>,
     pub(crate) retries: retry::RetryBudget,
-    /// Layers of the embedding program that requests pass through; `None` = none.
+    /// Middleware layers that requests pass through, registered by the program that embeds the proxy; `None` = none.
     pub(crate) layers: Option<Next>,
-    /// Filters that requests pass through before the layers.
+    /// WebAssembly filters that requests pass through before the middleware layers.
     pub(crate) filters: Vec<Rc<LocalFilter>>,
     /// The app's fields in access log records; created with the first record.
     log: OnceCell<Arc<access_log::LogSource>>,
@@ -242,7 +240,7 @@ pub(crate) struct TrafficSplit {
 }
 
 impl ActiveConfig {
-    /// Returns a copy with `closing` changed.
+    /// Returns a copy of the port's active configuration with the `closing` flag set to the given value.
     pub(crate) fn with_closing(&self, closing: bool) -> ActiveConfig {
         let split = self.split.as_ref().map(|TrafficSplit { percent, older }| TrafficSplit {
             percent: *percent,
@@ -290,13 +288,13 @@ impl ActiveConfig {
         self.listener_filters.as_ref().is_some_and(|filters| filters.trusted_proxies.contains(peer))
     }
 
-    /// Whether this generation, or the other one of a split, has filters.
+    /// Whether this generation, or the other generation in a traffic split, has WebAssembly filters.
     pub(crate) fn has_filters(&self) -> bool {
         !self.generation.filters.is_empty()
             || self.split.as_ref().is_some_and(|split| split.older.has_filters())
     }
 
-    /// Whether some clients go to this generation.
+    /// Whether the port routes any of its clients to the given generation.
     pub(crate) fn routes_to(&self, generation: &Generation) -> bool {
         let older = self.split.as_ref().map(|split| split.older.generation.uid);
         self.generation.uid == generation.uid || older == Some(generation.uid)

@@ -120,7 +120,7 @@ impl LocalStats {
     }
 }
 
-/// Adds one without an atomic addition: this worker is the only writer.
+/// Increments a counter without an atomic addition, which is safe because this worker is its only writer.
 fn increment(counter: &AtomicU64) {
     counter.store(counter.load(Relaxed).wrapping_add(1), Relaxed);
 }

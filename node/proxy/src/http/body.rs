@@ -6,33 +6,24 @@
 
 use std::{
     io::{self, IoSlice},
-    ops::{Deref, DerefMut, Range},
+    ops::{Deref, DerefMut},
     pin::Pin,
     task::{Context, Poll, ready},
 };
 
 use flotilla_http::{
     h1::{self, BodyError, Framing},
-    head::{self, protected::ProtectedNames},
     pool::{Recycle, take_cleared},
 };
-use memchr::{memchr, memchr_iter};
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    net::TcpStream,
-};
+use tokio::{io::AsyncWrite, net::TcpStream};
 
 use super::{
-    disconnect::{self, DisconnectWatch},
-    headers,
+    disconnect::DisconnectWatch,
     splice::{self, RemainingBody},
 };
 use crate::{
     metrics::LocalCounter,
-    net::{
-        body_io::{BodyIo, Disconnected, watch_for_reset},
-        stream::Stream,
-    },
+    net::body_io::{BodyIo, Disconnected, watch_for_reset},
     runtime::{buffers::ReadBufferPool, pipe::Pipe, read_buf::ReadBuffer},
     tcp::socket::LazySocket,
 };
@@ -154,7 +145,7 @@ pub(crate) struct BodyReader<'a, R> {
     pub(crate) read_buf: &'a mut ReadBuffer,
     pub(crate) decoder: &'a mut BodyDecoder,
     pub(crate) buffers: &'a ReadBufferPool,
-    /// Counts the bytes received.
+    /// The counter of bytes received on the connection that the body is read from.
     pub(crate) received: &'a LocalCounter,
 }
 
@@ -252,7 +243,7 @@ pub(crate) struct MessageWriter {
     prefix_sent: usize,
     /// How many bytes to write after `prefix`, directly from the source's buffer.
     body_len: usize,
-    /// Bytes to be written after those of the source.
+    /// Framing bytes to be written after the current piece of the body.
     suffix: Vec<u8>,
     suffix_sent: usize,
     encoding: BodyEncoding,
@@ -274,7 +265,7 @@ pub(crate) struct MessageWriter {
     written: u64,
 }
 
-/// The side on which the transfer of a message failed.
+/// Whether the transfer of an HTTP message failed while reading from the sender or while writing to the receiver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TransferError {
     Source(BodyError),
@@ -292,7 +283,8 @@ impl Recycle for MessageWriter {
 }
 
 impl MessageWriter {
-    /// The bytes that are written first, from the beginning of the message.
+    /// Returns the buffer that is written first (a message head, a chunk-size line or a small body), including any
+    /// bytes already written.
     pub(crate) fn prefix(&self) -> &[u8] {
         &self.prefix
     }
@@ -332,7 +324,8 @@ impl MessageWriter {
         self.prefix_sent = 0;
     }
 
-    /// Rewinds a message that was sent in frames. Its body source must be rewound as well.
+    /// Rewinds a message that was sent on an HTTP/2 or HTTP/3 stream, so that it can be sent again. Its body source
+    /// must be rewound as well.
     pub(crate) fn rewind_frames(&mut self) {
         (self.prefix_sent, self.written, self.is_complete) = (0, 0, false);
     }
@@ -401,7 +394,7 @@ impl MessageWriter {
         }
     }
 
-    /// Writes the body to a framed stream; the head has been sent separately.
+    /// Writes the body to an HTTP/2 or HTTP/3 stream; the head has been sent separately.
     fn poll_write_frames<S: BodySource, W: BodyIo>(
         &mut self,
         cx: &mut Context<'_>,
@@ -506,7 +499,8 @@ impl MessageWriter {
         }
     }
 
-    /// Advances past `n` written bytes. Returns how many of them came from the source.
+    /// Advances the write position by `n` bytes. Returns how many of them came from the body source rather than from
+    /// the writer's own buffers.
     fn advance(&mut self, n: usize) -> usize {
         self.written += n as u64;
         let prefix = n.min(self.prefix.len() - self.prefix_sent);

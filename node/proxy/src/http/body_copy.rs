@@ -43,7 +43,7 @@ pub(super) struct BodyCopy<'a, C> {
     pub(super) response_writer: &'a mut MessageWriter,
     /// The response compressor; `None` if the response is sent unchanged.
     pub(super) compressor: Option<Box<Compressor>>,
-    /// The filters that the bodies pass through, if any.
+    /// The WebAssembly filters that the request and response bodies pass through, if any.
     pub(super) filter_chain: Option<&'a mut FilterChain>,
     pub(super) timeouts: &'a Timeouts,
     pub(super) state: CopyState,
@@ -53,9 +53,9 @@ pub(super) struct BodyCopy<'a, C> {
 pub(super) struct CopyState {
     /// Whether the endpoint ended the response before it was complete.
     pub(super) is_truncated: bool,
-    /// Whether the copy had to wait for I/O at least once.
+    /// Whether copying the request and response bodies had to wait for I/O at least once.
     pub(super) has_waited: bool,
-    /// Set once the response is complete and only the upload remains: whether the upload is blocked on the endpoint.
+    /// Whether sending the rest of the request body is blocked by the endpoint. Set only once the response is complete.
     is_upload_blocked: Option<bool>,
 }
 

@@ -210,7 +210,7 @@ impl Compressor {
     }
 }
 
-/// A source that compresses the body of another source.
+/// A body source that wraps another body source and compresses its bytes.
 pub(crate) struct CompressedBody<'a, S> {
     pub(crate) source: &'a mut S,
     pub(crate) compressor: &'a mut Compressor,

@@ -70,8 +70,8 @@ pub(crate) trait Downstream: BodyIo {
     fn send_raw_response(&mut self, _: &[u8]) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
-    /// Decides whether to box the large future that runs up to the response head. By default it is stored inline in the
-    /// task.
+    /// Lets a transport box the large future that handles a request up to its response head. By default the future is
+    /// stored inline in the task.
     fn maybe_box<F: Future>(future: F) -> impl Future<Output = F::Output> {
         future
     }
@@ -178,7 +178,8 @@ pub(crate) struct Tunnel {
     pub(crate) idle_timeout: Duration,
     pub(crate) generation_guard: GenerationGuard,
     pub(crate) in_flight: InFlight,
-    /// Counts the upstream connection as open. `None` for a multiplexed connection, which is counted only once.
+    /// A guard that counts the upstream connection as open. `None` for a multiplexed connection, which is counted once
+    /// rather than per tunnel.
     pub(crate) active: Option<UpstreamGuard>,
     /// The request's access log record, which is completed when the tunnel closes.
     pub(crate) log_record: Option<Box<RecordBuilder>>,
@@ -211,7 +212,7 @@ pub(crate) struct Connection<C> {
     pub(super) requests_max: u32,
     /// How many bytes of an incomplete request head have already been scanned for its end.
     scanned: usize,
-    /// Requests read so far.
+    /// How many requests have been read on this connection.
     pub(super) requests: u32,
     /// Whether the idle timeout of this connection has been shortened because the node is shutting down.
     is_draining: bool,
@@ -554,7 +555,7 @@ impl<C: Downstream> Connection<C> {
         );
     }
 
-    /// Checks the size limits of a request head that was decoded elsewhere, and counts its bytes as received.
+    /// Checks the size limits of a request head from an HTTP/2 or HTTP/3 stream, and counts its bytes as received.
     pub(crate) fn accept_decoded_head(&self, request: &Head) -> Result<(), MalformedHead> {
         if request.len() > self.header_bytes_max {
             return Err(MalformedHead::HeadTooLarge);

@@ -3,15 +3,17 @@
 
 use flotilla_http::head::{Head, KnownHeader};
 
-/// Prefixes of the scheme names. `Nego` covers `Negotiate` and `Nego2`; WinRM also uses `Kerberos` and `CredSSP`.
+/// Name prefixes of the connection-based authentication schemes. `Nego` covers `Negotiate` and `Nego2`; WinRM also uses
+/// `Kerberos` and `CredSSP`.
 const SCHEMES: [&[u8]; 4] = [b"NTLM", b"Nego", b"Kerberos", b"CredSSP"];
 
 /// The step of a connection-based authentication handshake that a request carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Credentials {
-    /// The first message, which may be sent on any connection.
+    /// The first message of an NTLM or Negotiate handshake, which may be sent on any connection.
     Initial,
-    /// Any later message. It must be sent on the connection that its challenge came from.
+    /// A message after the first in an NTLM or Negotiate handshake. It must be sent on the connection that its
+    /// challenge came from.
     Continuation,
 }
 

@@ -11,7 +11,7 @@ const DATE_LEN: usize = 29;
 /// The current time, formatted as an HTTP date.
 pub(crate) struct CachedDate {
     text: RefCell<[u8; DATE_LEN]>,
-    /// The second of the worker's clock in which `text` was formatted.
+    /// When the cached HTTP date was last formatted, in seconds of the worker's clock.
     second: Cell<u64>,
 }
 

@@ -16,7 +16,7 @@ use tokio::io::AsyncWriteExt;
 use super::headers;
 use crate::fuzz::body::read_body;
 
-/// The first message of a connection.
+/// The first HTTP message parsed from a connection, in a form that allows comparing our parser with hyper.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Message {
     method: String,
@@ -88,7 +88,7 @@ fn is_known_difference(bytes: &[u8], message: &Message) -> bool {
         || message.headers.iter().any(|(name, _)| name == "host") && bytes.starts_with(b"OPTIONS *")
 }
 
-/// A strategy that mostly picks one of the `usual` strings, and occasionally an `odd` one.
+/// A proptest strategy that mostly picks one of the `usual` strings, and occasionally an `odd` one.
 fn mostly(usual: &'static [&'static str], odd: &'static [&'static str]) -> impl Strategy<Value = String> {
     prop_oneof![8 => select(usual), 1 => select(odd)].prop_map(str::to_owned)
 }

@@ -7,14 +7,9 @@
 
 use std::{
     io,
-    os::fd::AsFd,
     pin::Pin,
     task::{Context, Poll, ready},
-    time::Duration,
 };
-
-use socket2::{SockRef, TcpKeepalive};
-use tokio::{io::Interest, net::TcpStream};
 
 use super::body::BodyReader;
 use crate::net::body_io::{BodyIo, Disconnected};
@@ -34,8 +29,9 @@ pub(crate) enum DisconnectWatch {
 }
 
 impl DisconnectWatch {
-    /// Derives the state from a read that returned EOF or an error. TLS reports EOF without close_notify as
-    /// `UnexpectedEof`, but that cannot hide a truncated request, because requests carry their own framing.
+    /// Derives the sender's connection state from a read that returned EOF or an error. TLS reports EOF without
+    /// close_notify as `UnexpectedEof`, but that cannot hide a truncated request, because requests carry their own
+    /// framing.
     pub(super) fn from_last_read(read: &io::Result<usize>) -> DisconnectWatch {
         match read {
             Ok(_) => DisconnectWatch::HalfClosed,

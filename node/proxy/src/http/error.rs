@@ -36,7 +36,8 @@ pub(crate) enum ProxyError {
     UploadTimeout,
     /// The client has disconnected, so no response is sent.
     ClientDisconnected,
-    /// The request was aborted, along with everything else that still used its generation.
+    /// The request was aborted, along with all other requests and connections that still used the same generation of
+    /// the app.
     Aborted,
     /// A tower layer failed, or made a change that is not allowed.
     LayerFailed,
@@ -104,7 +105,7 @@ impl ProxyError {
         }
     }
 
-    /// The end reason for the access log.
+    /// Returns the reason that the access log records for a request that ended with this error.
     pub(crate) fn log_reason(&self) -> Reason {
         match self {
             ProxyError::BadRequest(_) | ProxyError::MalformedBody => Reason::BadRequest,

@@ -52,7 +52,7 @@ pub(crate) struct FilterChain {
     entries: Vec<ChainEntry>,
     /// The state of the request and response bodies, indexed by [`Direction`].
     bodies: [BodyState; 2],
-    /// Why processing was stopped, if it was.
+    /// The error with which the filter chain stopped processing the request, if any.
     error: Option<ProxyError>,
 }
 
@@ -66,14 +66,15 @@ struct ChainEntry {
     is_bypassed: bool,
     /// Whether the filter has been called with the request headers.
     has_seen_request: bool,
-    /// `Some` while the filter has paused a body, with what follows the bytes that it buffers. Indexed by [`Direction`].
+    /// For each [`Direction`], `Some` while the filter has paused the body. The value says whether more data, trailers
+    /// or the end of the body follows the buffered bytes.
     paused: [Option<NextPart>; 2],
 }
 
 /// What follows the body bytes received so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum NextPart {
-    /// More bytes.
+    /// More body data follows the bytes received so far.
     Data,
     EndOfStream,
     Trailers,
@@ -98,7 +99,7 @@ struct BodyState {
 }
 
 impl FilterChain {
-    /// Creates a context for the request in each filter, after waiting for those that are being restarted.
+    /// Creates a context for the request in each filter, after waiting for any filters that are being restarted.
     pub(super) async fn open(
         worker: &Rc<Worker>,
         worker_config: &Rc<WorkerConfig>,
@@ -562,8 +563,8 @@ async fn with_deadline<T>(
     .await
 }
 
-/// Makes the framing headers of a request agree with the `content-length` that the filters have left, and returns the framing
-/// towards the target. `may_change`: a filter can change the body.
+/// Makes the framing headers of a request match its `content-length` after the filters have run, and returns the body
+/// framing to use upstream. `may_change`: a filter can change the body.
 fn frame_request(request: &mut Head, received: Framing, may_change: bool) -> Framing {
     let announced = request.framing().content_length;
     if received == Framing::Length(0) || !may_change || context::content_length(request) == announced {

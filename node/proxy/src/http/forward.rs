@@ -176,7 +176,8 @@ impl Exchange {
         &self.worker_config.local.metrics
     }
 
-    /// Whether the app has anything that may check credentials.
+    /// Whether the app has auth providers, WebAssembly filters or tower layers, any of which may check the credentials
+    /// of a request.
     fn checks_credentials(&self) -> bool {
         let local = &self.worker_config.local;
         local.generation.auth.is_some() || !local.filters.is_empty() || local.layers.is_some()
@@ -191,7 +192,7 @@ impl Exchange {
         self.route_filters().is_some_and(|route_filters| route_filters.response.modifies("content-encoding"))
     }
 
-    /// Everything that the route does besides forwarding; `None` for most routes.
+    /// Returns the matched route's timeout, rewrite, header changes and mirroring; `None` for most routes.
     fn route_filters(&self) -> Option<&RouteFilters> {
         self.route.and_then(|index| self.worker_config.local.generation.router.route_filters(index))
     }
@@ -278,8 +279,8 @@ pub(crate) async fn serve_request<C: Downstream>(
     // Log: dropping the exchange counts and records it, also if the task is cancelled.
 }
 
-/// Sends the request through the layers and the signer to a target, and receives the response head. Also returns the
-/// layers, which wait for that head.
+/// Passes the request through the tower layers, signs it if configured, sends it to a target and receives the response
+/// head. Also returns the pending layers, which still have to process that head.
 #[expect(clippy::manual_async_fn, reason = "an async fn stores its arguments twice")]
 fn forward_upstream<C: Downstream>(
     connection: &mut Connection<C>,
@@ -392,8 +393,8 @@ fn write_request(request: &Head, writer: &mut MessageWriter, body: Framing) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// Starts mirroring a request, and returns the mirror request if it still needs the body. One without a body is sent
-/// immediately.
+/// Starts mirroring a request. Returns the mirror request if its body still has to be copied; a request without a body
+/// is mirrored immediately.
 fn start_mirror(
     exchange: &Exchange,
     worker: &Rc<Worker>,

@@ -54,8 +54,8 @@ mod downstream;
 
 /// Timeout from accepting a connection until the client preface has been received.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A connection that has sent more bytes than this closes only after the client has acknowledged a final PING. Less
-/// than this fits into the initial window (RFC 9113 §6.9.2) and is sent immediately.
+/// An HTTP/2 connection that has sent more than this many bytes closes only after the client has acknowledged a final
+/// PING. A smaller amount fits into the initial flow-control window (RFC 9113 §6.9.2) and is sent immediately.
 const UNCONFIRMED_BYTES_MAX: u64 = 65_535;
 /// How many bytes the receive windows of one connection may grow by. Further streams keep their initial window.
 const WINDOW_GROWTH_MAX: u64 = 2 * window::GROWN_BYTES_MAX;
@@ -129,7 +129,8 @@ struct Session {
     goaway: GoAwayState,
     /// Set when the connection is to close once its output is flushed. No more frames are processed after that.
     close_reason: Option<CloseReason>,
-    /// False after a connection error. The connection then waits only briefly, for the GOAWAY to be written.
+    /// Whether the connection may close gracefully. False after a connection error; it then waits only briefly, for the
+    /// GOAWAY to be written.
     is_graceful: bool,
     /// Delivery progress of the last responses, once the connection is closing and their requests are done.
     linger: Option<Linger>,
@@ -139,9 +140,10 @@ struct Session {
 /// How the socket of a finished connection is closed.
 enum CloseMode {
     Immediate(CloseReason),
-    /// All frames were written, but the client may still send some.
+    /// Close with a lingering close: all frames were written, but the client may still send some.
     Lingering(CloseReason),
-    /// A write has failed, but the socket may still hold the end of an upload whose client has closed.
+    /// Read the remaining input before closing: a write has failed, but the socket may still hold the end of an upload
+    /// from a client that has disconnected.
     AfterReading(CloseReason),
 }
 

@@ -185,7 +185,7 @@ impl Session {
         Ok(control)
     }
 
-    /// Waits for the next event.
+    /// Waits for the next event that the HTTP/3 connection task has to handle.
     async fn next_event(&mut self) -> Event {
         let Session { quic, state, .. } = self;
         // Both futures are cancel-safe: a stream stays in the accept queue until it is returned.
@@ -246,7 +246,7 @@ impl Session {
 /// Counts the requests that a client has cancelled. A flood of them costs the proxy more than the client.
 #[derive(Default)]
 struct CancelCounter {
-    /// Start of the current window, in milliseconds.
+    /// When the current window for counting cancelled requests started, in milliseconds.
     window_start: Cell<u64>,
     count: Cell<u32>,
 }

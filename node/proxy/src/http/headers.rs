@@ -7,7 +7,6 @@
 //! trusted proxy: see [`forwarded`].
 
 use flotilla_http::{
-    byte_set::ByteSet,
     h1::Framing,
     head::{FramingInfo, Head, HeaderField, KnownHeader, is_host, tokens},
 };
@@ -172,7 +171,8 @@ pub(crate) fn host_of(head: &Head) -> &str {
     std::str::from_utf8(host_bytes(head)).unwrap_or_default()
 }
 
-/// Like [`host_of`], without the cost of validating UTF-8.
+/// Returns the request's authority or `Host` header as bytes. Unlike [`host_of`], it avoids the cost of validating
+/// UTF-8.
 pub(crate) fn host_bytes(head: &Head) -> &[u8] {
     head.authority().or_else(|| head.get(KnownHeader::Host)).unwrap_or_default()
 }

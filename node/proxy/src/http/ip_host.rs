@@ -19,7 +19,7 @@ pub(crate) fn normalize(host: &str) -> String {
     }
 }
 
-/// Writes the result of [`normalize`] to `buffer`; `None` if it does not fit.
+/// Writes a host in normalized form (see [`normalize`]) to `buffer`; `None` if it does not fit.
 #[cold]
 pub(crate) fn normalize_into<'a>(host: &str, buffer: &'a mut [u8]) -> Option<&'a str> {
     let host = normalize(host);

@@ -25,9 +25,10 @@ use crate::{
 
 /// How often the send queue of a lingering connection is checked. The kernel has no event for an empty one.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a client that has received everything may be silent before its connection is closed.
+/// During a lingering close, how long a client that has received everything may send nothing before its connection is
+/// closed.
 const QUIET_PERIOD: Duration = Duration::from_secs(2);
-/// How long a client that has received everything may continue to send.
+/// During a lingering close, how long a client that has received everything may continue to send.
 pub(super) const SEND_TIME_MAX: Duration = Duration::from_secs(30);
 /// Rate at which a slow client is assumed to read acknowledged data, from its own buffers or those of a load balancer.
 const SLOW_READ_BYTES_PER_MILLI: u64 = 64;
@@ -182,7 +183,8 @@ async fn deliver_before_exit<C: Downstream>(io: &mut C, worker: &Worker, timer: 
 mod tests {
     use super::*;
 
-    /// Returns the second at which the connection is closed. The functions give the state at each second.
+    /// Simulates a lingering close, and returns the second at which the connection is closed. `queued` and `sends` give
+    /// the send queue size, and whether the client sends data, at each second.
     fn closed_at(read_time: u64, queued: impl Fn(u64) -> u64, sends: impl Fn(u64) -> bool) -> u64 {
         let mut linger = Linger::started_before(0, Duration::ZERO);
         let may_close = |second: &u64| {

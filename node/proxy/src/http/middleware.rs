@@ -35,7 +35,7 @@ pub(crate) struct MiddlewareCall {
 }
 
 impl MiddlewareCall {
-    /// Passes a request that is ready to be sent through the layers, and applies their changes.
+    /// Passes a request that is ready to be sent upstream through the tower layers, and applies their changes.
     pub(crate) async fn on_request(
         stack: &Next,
         request: &mut Head,
@@ -74,7 +74,7 @@ impl MiddlewareCall {
         }
     }
 
-    /// Passes the response through the layers, and applies their changes.
+    /// Passes the upstream response through the tower layers, and applies their changes.
     pub(crate) async fn on_response(
         mut self,
         response: &mut Head,

@@ -34,8 +34,8 @@ pub(super) struct SharedStreamState {
     /// Requests that got a response, or were cancelled only after a while, since the client last sent data. Each allows
     /// the client one more stream reset that does not count towards the rapid reset limit.
     pub(super) reset_credits: Cell<u32>,
-    /// Two pairs of a time in milliseconds and the id of the stream that started then, the older one first. All streams
-    /// with lower ids are older.
+    /// Two checkpoints for estimating the age of a stream, the older one first. Each is a time in milliseconds and the
+    /// id of the stream that started then; all streams with lower ids are older.
     checkpoints: Cell<[(u64, u32); 2]>,
     /// The deadline of the connection.
     pub(super) timer: Timer,

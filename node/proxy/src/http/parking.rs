@@ -36,16 +36,17 @@ use crate::{
     tcp::socket::LazySocket, worker::Worker,
 };
 
-/// How long a connection is idle before it is parked. Short, so that memory follows the number of active clients, but
-/// longer than the pauses of a client that sends one request per second: parking and unparking cost four system calls,
-/// an allocation and a task.
+/// How long a connection is idle before it is parked (kept open without a task). Short, so that memory follows the
+/// number of active clients, but longer than the pauses of a client that sends one request per second: parking and
+/// unparking cost four system calls, an allocation and a task.
 pub(crate) const PARK_AFTER: Duration = Duration::from_secs(2);
-/// Number of open connections on the node above which new ones are parked without waiting for [`PARK_AFTER`].
+/// Number of open connections on the node above which new connections are parked (kept open without a task) once idle,
+/// without waiting for [`PARK_AFTER`].
 const EAGER_PARK_THRESHOLD: usize = 512;
-/// How many connections are unparked before yielding to other tasks.
+/// How many parked idle connections are resumed before yielding to other tasks.
 const UNPARK_BATCH_SIZE: usize = 256;
 
-/// The parked connections of one worker.
+/// The parked connections of one worker: idle keep-alive connections that stay open without a task.
 #[derive(Default)]
 pub(crate) struct ParkedConnections {
     /// The epoll set of parked sockets. Created when the first connection is parked.
@@ -62,7 +63,7 @@ struct Slot {
     parked: Box<ParkedConnection>,
 }
 
-/// The state of a parked connection that is needed only to unpark it.
+/// The state of a parked (idle, without a task) connection that is needed only to resume it.
 struct ParkedConnection {
     stream: mio::net::TcpStream,
     listener: ListenerRef,
@@ -152,7 +153,7 @@ impl ParkedConnections {
         due.into_iter().for_each(|key| self.wake(worker, key));
     }
 
-    /// Unparks all connections.
+    /// Resumes every parked idle connection in a new task.
     pub(crate) fn wake_all(&self, worker: &Rc<Worker>) {
         let all: Slab<Slot> = mem::take(&mut *self.slots.borrow_mut());
         all.into_iter().for_each(|(_, slot)| self.deregister_and_unpark(worker, slot));

@@ -11,8 +11,9 @@ use std::borrow::Cow;
 
 use flotilla_http::byte_set::ByteSet;
 
-/// Maximum number of interpretations of one path, and maximum total size of them. A path beyond either limit counts as
-/// ambiguous: each interpretation is routed, so a short request could otherwise cost as much as hundreds.
+/// Maximum number of ways in which upstream servers may interpret one path, and maximum total size of the resulting
+/// paths. A path beyond either limit counts as ambiguous: each interpretation is routed, so a short request could
+/// otherwise cost as much as hundreds.
 const INTERPRETATIONS_MAX: usize = 64;
 const INTERPRETATION_BYTES_MAX: usize = 256 * 1024;
 
@@ -24,7 +25,8 @@ const RESERVED: &[u8] = b"!$&'()*+,=:@[]^|";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct OriginalPath {
     pub(crate) sent: String,
-    /// The normalised form of `sent`. If the head later has a different path, a filter or a layer has replaced it.
+    /// The normalised form of the path that the client sent. If the request head later has a different path, a filter
+    /// or a layer has replaced it.
     pub(crate) normalized: String,
 }
 
@@ -75,7 +77,8 @@ pub(crate) fn has_empty_first_segment(path: &str) -> bool {
     segments.next() == Some("") && segments.any(|segment| !segment.is_empty())
 }
 
-/// A normalised path without the `;parameters` of its last segment, if that is its only other interpretation.
+/// Returns a normalised path without the `;parameters` of its last segment, if dropping them is the only other way in
+/// which a server may interpret the path.
 pub(crate) fn without_final_parameters(normalized: &str) -> Option<&str> {
     let (path, parameters) = normalized.split_once(';')?;
     (!parameters.contains('/')
@@ -101,8 +104,9 @@ pub(crate) fn strip_prefix<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
     path.get(path.len() - rest.len()..)
 }
 
-/// Whether a configured path or pattern contains something that normalisation or an interpretation changes, such as
-/// `%2f`. Such a pattern is meant literally, so it is also compared with the path as the client sent it.
+/// Whether a configured path or pattern contains something, such as `%2f`, that normalisation or an upstream server's
+/// path decoding would change. Such a pattern is meant literally, so it is also compared with the path as the client
+/// sent it.
 pub(crate) fn contains_non_normal_spelling(pattern: &str) -> bool {
     outside_negated_classes(pattern)
         .any(|part| part.contains(['%', ';']) || part.contains("//") || !part.is_ascii())
@@ -141,7 +145,7 @@ pub(crate) fn alternate_spellings(normalized: &str) -> [String; 2] {
 #[derive(Clone, Copy)]
 struct Interpretation(u16);
 
-/// The result of applying one interpretation to a path.
+/// A path as resolved by one kind of upstream server, with its rules for decoding and dot segments.
 struct ResolvedPath {
     path: String,
     escapes_root: bool,
@@ -150,28 +154,30 @@ struct ResolvedPath {
 impl Interpretation {
     const NORMAL: Interpretation = Interpretation(0);
 
-    /// `%2F` separates segments.
+    /// Flag for a server that treats `%2F` as a path segment separator.
     const ENCODED_SLASH: u16 = 1;
-    /// `\` separates segments.
+    /// Flag for a server that treats `\` as a path segment separator.
     const BACKSLASH: u16 = 1 << 1;
-    /// `%5C` separates segments.
+    /// Flag for a server that treats `%5C` as a path segment separator.
     const ENCODED_BACKSLASH: u16 = 1 << 2;
-    /// Parameters are dropped before anything is decoded.
+    /// Flag for a server that drops `;` path parameters before percent-decoding.
     const PARAMETERS: u16 = 1 << 3;
-    /// Parameters are dropped after decoding, so `%3B` begins one too.
+    /// Flag for a server that drops `;` path parameters after percent-decoding, so that `%3B` also starts a parameter.
     const DECODED_PARAMETERS: u16 = 1 << 4;
-    /// The characters of [`RESERVED`] are decoded.
+    /// Flag for a server that percent-decodes the [`RESERVED`] characters in a path.
     const DECODE_RESERVED: u16 = 1 << 5;
-    /// `.` and `..` are ordinary segments.
+    /// Flag for a server that treats `.` and `..` as ordinary path segments.
     const KEEP_DOTS: u16 = 1 << 6;
-    /// Repeated slashes are not merged.
+    /// Flag for a server that does not merge repeated slashes in a path.
     const KEEP_EMPTY: u16 = 1 << 7;
-    /// Repeated slashes are merged only after dot segments are resolved, so `..` removes an empty segment.
+    /// Flag for a server that merges repeated slashes only after resolving dot segments, so that `..` removes an empty
+    /// segment.
     const MERGE_LAST: u16 = 1 << 8;
-    /// In `//name/rest`, `name` is a host (RFC 3986 §4.2).
+    /// Flag for a server that treats `name` in the path `//name/rest` as a host (RFC 3986 §4.2).
     const AUTHORITY: u16 = 1 << 9;
 
-    /// The deviations that can make a difference to a path whose escapes are normalised.
+    /// Returns the flags for those server-specific path parsing rules that can affect this path, whose percent-encoding
+    /// is already normalised.
     fn relevant_deviations(path: &str) -> u16 {
         let has_dots = finest_segments(path).any(|segment| matches!(segment, "." | ".."));
         let first_empty = finest_segments(path).position(str::is_empty);
@@ -201,7 +207,8 @@ impl Interpretation {
         self.0 & deviation != 0
     }
 
-    /// Applies this interpretation to a path whose escapes are normalised.
+    /// Resolves a path as a server with these parsing rules would. The path's percent-encoding must already be
+    /// normalised.
     fn apply(self, path: &str) -> ResolvedPath {
         let path = self.decode(path);
         let mut rest = path.strip_prefix('/').unwrap_or(&path);
@@ -233,7 +240,8 @@ impl Interpretation {
         ResolvedPath { path, escapes_root }
     }
 
-    /// Drops parameters, and turns everything that separates segments into `/`.
+    /// Drops the `;` parameters of a path and replaces each segment separator with `/`, as a server with these parsing
+    /// rules would.
     fn decode(self, path: &str) -> String {
         let mut out = String::with_capacity(path.len());
         let (mut at, mut in_parameter, mut in_decoded_parameter) = (0, false, false);

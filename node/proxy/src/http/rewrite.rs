@@ -170,7 +170,7 @@ pub(crate) struct HeaderEdits {
     to_remove: Vec<HeaderName>,
     /// Headers to add, with their values.
     to_add: Vec<(Box<str>, Box<str>)>,
-    /// Headers to add after those in `to_add`.
+    /// Headers whose values come from secrets. They are added after the plain headers in `to_add`.
     secrets: SecretHeaders,
     /// For requests: the parsed template of each value in `to_add`.
     templates: Vec<Vec<TemplatePart>>,
@@ -225,7 +225,7 @@ impl HeaderEdits {
             || self.secrets.names().any(|secret| secret.eq_ignore_ascii_case(name))
     }
 
-    /// Whether every change of `other` is also one of these.
+    /// Whether this set of header changes includes every change in `other`.
     pub(crate) fn includes(&self, other: &HeaderEdits) -> bool {
         other.to_remove.iter().all(|name| self.to_remove.contains(name))
             && other.to_add.iter().all(|header| self.to_add.contains(header))
@@ -342,7 +342,8 @@ impl Rewrite {
     }
 
     /// Rewrites a normalised path, and the client's original form of it in `original`. The original is dropped if it
-    /// would no longer be equivalent. Rejects a path that some target would interpret as escaping the new prefix.
+    /// would no longer be equivalent. Rejects a path that an upstream server could resolve to a location outside the
+    /// new prefix.
     pub(crate) fn apply_normalized(
         &self,
         head: &mut Head,

@@ -42,13 +42,13 @@ pub(crate) const HOST_BYTES_MAX: usize = 255;
 /// the request's host, and not on how many hosts there are.
 #[derive(Debug)]
 pub(crate) struct Router {
-    /// The rules in file order. The lists below hold indexes into this one.
+    /// The routing rules in file order. The per-host lookup tables hold indexes into this list.
     rules: Vec<Rule>,
     /// Rules for an exact host name.
     exact: HashMap<Box<str>, Vec<usize>>,
-    /// Rules for `*.example.com`, keyed by `example.com`.
+    /// Indexes of the routing rules with a leading wildcard host, keyed by suffix: `example.com` for `*.example.com`.
     by_suffix: HashMap<Box<str>, Vec<usize>>,
-    /// Rules for `api.*`, keyed by `api`.
+    /// Indexes of the routing rules with a trailing wildcard host, keyed by prefix: `api` for `api.*`.
     by_prefix: HashMap<Box<str>, Vec<usize>>,
     /// Rules without a host condition.
     any_host: Vec<usize>,
@@ -249,7 +249,8 @@ impl Router {
         self.rules.get(index)?.route_filters.as_deref()
     }
 
-    /// Like [`Router::first_match`], for all rules whose host condition matches the request.
+    /// Returns the index of the first matching rule among those whose host condition matches the request, applying
+    /// [`Router::first_match`] to each list of them.
     fn first_match_by_host(&self, mut first: usize, request: &RouteRequest<'_>) -> usize {
         let mut lower = [0; HOST_BYTES_MAX];
         let Some(host) = normalize_host(request.host_name(), &mut lower) else { return first };

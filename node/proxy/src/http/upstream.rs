@@ -79,7 +79,7 @@ pub(crate) struct UpstreamRequest<'a> {
     pub(crate) request: &'a Head,
     /// The writer for the request. It already contains the request head, serialized as HTTP/1.1.
     pub(crate) request_writer: &'a mut MessageWriter,
-    /// Receives the response head.
+    /// The buffer into which the upstream response head is parsed.
     pub(crate) response: &'a mut Head,
     pub(crate) has_body: bool,
     /// Whether the request is idempotent and entirely contained in `request_writer`.
@@ -105,7 +105,7 @@ pub(crate) struct UpstreamResponse {
     pub(crate) upload: UploadState,
     /// Whether the rest of the request body is still forwarded after the response has ended.
     pub(crate) finishes_upload: bool,
-    /// Present if the connection is private to the client.
+    /// The lease on the upstream connection, if NTLM or Negotiate authentication has bound it to this client.
     lease: Option<Box<Lease>>,
 }
 
@@ -212,7 +212,8 @@ struct RetryState<'a> {
     picked: PickedEndpoint,
     /// An open connection to the picked endpoint; `None` if a new one must be opened.
     pooled: Option<UpstreamConn>,
-    /// Present if the request needs a connection that is private to its client.
+    /// The lease on an upstream connection dedicated to this client, if the request needs one for NTLM or Negotiate
+    /// authentication.
     lease: Option<Box<Lease>>,
     required_protocol: UpstreamProtocol,
     /// The number of the current attempt, starting at 1.

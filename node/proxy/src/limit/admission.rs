@@ -15,7 +15,8 @@ use std::{
 
 use arc_swap::ArcSwap;
 
-/// Number of locks over the source table. With so many, two workers rarely need the same one.
+/// Number of separately locked shards in the table of connection counts per client address. With so many, two workers
+/// rarely need the same lock.
 const SHARDS: usize = 64;
 /// Minimum time between two warnings about the per-source limit, in milliseconds. Usually a single address hits the
 /// limit, and it keeps retrying.

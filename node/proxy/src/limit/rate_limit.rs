@@ -15,9 +15,10 @@ use tokio::time::Instant;
 
 use crate::config::RateConfig;
 
-/// Number of locks over the table.
+/// Number of separately locked shards in the rate limiter's table.
 const SHARDS: usize = 16;
-/// Associativity of the table: the number of keys per set. When a set is full, a new key evicts one of them.
+/// Number of keys per set in the rate limiter's set-associative table. When a set is full, a new key evicts one of
+/// them.
 const WAYS: usize = 8;
 
 /// The rate limiter of one app, shared by all its generations that have the same settings.
@@ -25,13 +26,13 @@ pub(crate) struct RateLimiter {
     pub(crate) config: RateConfig,
     quota: Quota,
     epoch: Instant,
-    /// Randomly seeded, so that an attacker cannot choose colliding keys.
+    /// The hasher for rate limit keys. Randomly seeded, so that an attacker cannot choose colliding keys.
     hasher: RandomState,
     shards: Box<[Mutex<Table>]>,
     sets_max: usize,
 }
 
-/// The key under which a request is counted.
+/// The key under which a request is counted for rate limiting.
 #[derive(Clone, Copy, Debug, Hash, PartialEq, Eq)]
 pub(crate) enum Key<'a> {
     Client(IpAddr),
@@ -58,7 +59,8 @@ impl RateLimiter {
         }
     }
 
-    /// Counts a request. `Ok(true)` if that evicted another key whose burst was not yet fully replenished.
+    /// Counts a request against the rate limit of its key. `Ok(true)` if that evicted another key whose burst allowance
+    /// was not yet fully replenished.
     pub(crate) fn check(&self, key: Key<'_>, now: Instant) -> Result<bool, RateLimited> {
         let key = match key {
             // A client has a whole /64 network of IPv6 addresses (RFC 6177 §2).
@@ -83,7 +85,7 @@ impl RateLimiter {
     }
 }
 
-/// GCRA parameters in nanoseconds: the interval between two requests, and how far a burst may run ahead. Pure.
+/// GCRA rate limit parameters, in nanoseconds: the emission interval between two requests, and the burst tolerance.
 #[derive(Clone, Copy, Debug)]
 struct Quota {
     interval: u64,
@@ -111,10 +113,10 @@ struct Entry {
     full_at: u64,
 }
 
-/// One shard of the table. It grows to its limit by doubling.
+/// One shard of the rate limiter's hash table. It grows to its size limit by doubling.
 #[derive(Default)]
 struct Table {
-    /// The sets of keys; their number is 0 or a power of two.
+    /// The buckets of the rate limiter's set-associative hash table; their number is 0 or a power of two.
     sets: Vec<[Entry; WAYS]>,
 }
 

@@ -44,7 +44,7 @@ const FILTER: Label = ("filter", ANY);
 const NAME: Label = ("name", ANY);
 const SIDE: Label = ("side", &["client", "upstream"]);
 
-/// Values of the label `limit`.
+/// The possible values of the metric label `limit`, which names the limit that was reached.
 const LIMITS: [&str; 27] = [
     "connections",
     "connections_per_source",
@@ -381,7 +381,7 @@ impl Family {
     }
 }
 
-/// The values of the label `reason`, in the order of [`FailureReason`].
+/// The values of the `reason` metric label for failed TLS handshakes, in the order of [`FailureReason`].
 pub(crate) const HANDSHAKE_FAILURE_REASONS: [&str; 15] = [
     "not_tls",
     "unknown_server_name",

@@ -9,12 +9,12 @@ use bytes::Bytes;
 
 use crate::config::port::ProxyVersion;
 
-/// Maximum length of a version 1 header in bytes, including the CRLF.
+/// Maximum length of a PROXY protocol version 1 header in bytes, including the CRLF.
 const V1_BYTES_MAX: usize = 107;
-/// Maximum size of the addresses and TLVs of a version 2 header, in bytes. The format allows 65,535; real load
-/// balancers stay far below this limit.
+/// Maximum size of the addresses and TLVs of a PROXY protocol version 2 header, in bytes. The format allows 65,535;
+/// real load balancers stay far below this limit.
 pub(crate) const V2_BYTES_MAX: usize = 4096;
-/// Maximum size of an accepted header of either version, in bytes.
+/// Maximum size of an accepted PROXY protocol header of either version, in bytes.
 pub(crate) const HEADER_BYTES_MAX: usize = V2_PREFIX + V2_BYTES_MAX;
 
 const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
@@ -43,12 +43,12 @@ pub(crate) struct Header {
     pub(crate) tlvs: Bytes,
 }
 
-/// Result of parsing the first bytes of a connection.
+/// The result of parsing the first bytes of a connection as a PROXY protocol header.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ParseOutcome {
-    /// All bytes belong to the header, and more are needed.
+    /// The PROXY protocol header is incomplete: all bytes so far belong to it, and more are needed.
     Incomplete,
-    /// The header and its length in bytes. The bytes after it are client data.
+    /// A complete PROXY protocol header and its length in bytes. The bytes after it are client data.
     Complete(Header, usize),
 }
 
@@ -70,7 +70,7 @@ pub(crate) enum ParseError {
     Checksum,
 }
 
-/// Parses the first bytes of a connection.
+/// Parses the first bytes of a connection as a PROXY protocol header.
 pub(crate) fn parse(bytes: &[u8]) -> Result<ParseOutcome, ParseError> {
     if matches_prefix(bytes, SIGNATURE) {
         parse_v2(bytes)
@@ -125,7 +125,7 @@ fn parse_address<A: std::str::FromStr>(text: &str) -> Result<A, ParseError> {
     text.parse().map_err(|_| ParseError::InvalidLine)
 }
 
-/// Parses a port number, which has no sign and no leading zero (§2.1).
+/// Parses a port number in a PROXY protocol version 1 header, which has no sign and no leading zero (§2.1).
 fn parse_port(text: &str) -> Result<u16, ParseError> {
     let plain = text.bytes().all(|b| b.is_ascii_digit()) && (text == "0" || !text.starts_with('0'));
     if plain { text.parse().map_err(|_| ParseError::InvalidLine) } else { Err(ParseError::InvalidLine) }
@@ -232,7 +232,7 @@ fn crc32c<const N: usize>(parts: [&[u8]; N]) -> u32 {
     !crc
 }
 
-/// The TLVs to send in a version 2 header.
+/// The TLVs to send in a PROXY protocol version 2 header.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Tlvs<'a> {
     /// Application protocol negotiated with the client (ALPN).
@@ -247,8 +247,8 @@ pub(crate) struct Tlvs<'a> {
     pub(crate) received: &'a [u8],
 }
 
-/// Writes a header for the upstream. Without `addresses`, it marks a connection of the proxy itself, such as a health
-/// check.
+/// Writes a PROXY protocol header for the upstream. Without `addresses`, the header marks a connection opened by the
+/// proxy itself, such as a health check.
 pub(crate) fn write(
     version: ProxyVersion,
     addresses: Option<(SocketAddr, SocketAddr)>,

@@ -50,7 +50,7 @@ pub(crate) fn poll_write(to: &TcpStream, cx: &mut Context<'_>, bytes: &[u8]) -> 
     }
 }
 
-/// Reads once. The caller keeps track of readiness.
+/// Performs one non-blocking read from a TCP socket. The caller keeps track of readiness.
 pub(crate) fn receive(from: &TcpStream, buffer: &mut [u8]) -> io::Result<usize> {
     #[cfg(target_os = "linux")]
     return Ok(rustix::net::recv(from, buffer, rustix::net::RecvFlags::empty())?.0);
@@ -58,7 +58,7 @@ pub(crate) fn receive(from: &TcpStream, buffer: &mut [u8]) -> io::Result<usize> 
     from.try_read(buffer)
 }
 
-/// Writes once. The caller keeps track of readiness.
+/// Performs one non-blocking write to a TCP socket. The caller keeps track of readiness.
 pub(crate) fn send(to: &TcpStream, bytes: &[u8]) -> io::Result<usize> {
     #[cfg(target_os = "linux")]
     return Ok(rustix::net::send(to, bytes, rustix::net::SendFlags::NOSIGNAL)?);

@@ -54,7 +54,7 @@ pub(crate) struct PortSockets {
     old_process: Option<Socket>,
     /// Whether another process shares these sockets, and will serve the port after this one closes it.
     is_handed_off: AtomicBool,
-    /// Whether [`PortSockets::reject_new_handshakes`] was called.
+    /// Whether the listening sockets drop new SYNs, because [`PortSockets::reject_new_handshakes`] was called.
     drops_syns: AtomicBool,
     deferral: Mutex<DeferAccept>,
 }
@@ -335,8 +335,8 @@ fn open(key: PortKey, reuse_port: bool) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Converts the settings for `socket2`; `None` = off. The kernel rejects zeroes, so a zero value keeps the kernel's
-/// default.
+/// Converts the TCP keep-alive settings to the `socket2` type; `None` if keep-alive is off. The kernel rejects zeroes,
+/// so a zero value keeps the kernel's default.
 pub(crate) fn socket_keepalive(keepalive: &TcpKeepalive) -> Option<socket2::TcpKeepalive> {
     let TcpKeepalive { idle, interval, count } = *keepalive;
     if idle.is_zero() {

@@ -22,15 +22,15 @@ type Shard = HashMap<Box<str>, Arc<PortBinding>>;
 #[derive(Clone, Default)]
 pub(crate) struct HostTable {
     exact: ShardedMap,
-    /// Names like `*.example.com`, stored as `example.com`.
+    /// The apps for wildcard host names like `*.example.com`, keyed by `example.com`.
     by_suffix: ShardedMap,
-    /// Names like `api.*`, stored as `api`.
+    /// The apps for wildcard host names like `api.*`, keyed by `api`.
     by_prefix: ShardedMap,
 }
 
 #[derive(Clone, Default)]
 struct ShardedMap {
-    /// Empty as long as there are no names.
+    /// The copy-on-write shards of the map from host names to apps; empty as long as there are no names.
     shards: Vec<Arc<Shard>>,
     len: usize,
     hasher: RandomState,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::{
     config::{PortConfig, ProxyProtocol},
-    net::{ip_rules::Networks, proxy_protocol},
+    net::ip_rules::Networks,
     tls::Tls,
 };
 

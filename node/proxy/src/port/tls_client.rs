@@ -37,10 +37,10 @@ pub(crate) struct TlsClient {
     chain: Box<[CertificateDer<'static>]>,
     /// Whether the server requested a client certificate in the handshake.
     certificate_requested: bool,
-    /// The id of the policy that admitted the last request.
+    /// The id of the client certificate policy that allowed the last request on this connection.
     last_policy: Cell<u64>,
-    /// The apps that the connection has used, each with the id of the policy that last admitted it. The first app
-    /// handled the handshake.
+    /// The apps that the connection has used, each with the id of the client certificate policy that last allowed it.
+    /// The first app handled the TLS handshake.
     apps: RefCell<Vec<(Arc<PortBinding>, u64)>>,
     abort_handle: RefCell<Option<AbortHandle>>,
     identity: OnceCell<Box<Identity>>,
@@ -81,12 +81,13 @@ impl TlsClient {
         client
     }
 
-    /// Sets the timer through which the connection is aborted if its client is no longer admitted.
+    /// Sets the timer through which the connection is aborted if the client certificate policy no longer allows its
+    /// client.
     pub(crate) fn set_abort_timer(&self, timer: &Timer) {
         self.abort_handle.replace(Some(timer.abort_handle()));
     }
 
-    /// Whether the app that `active` belongs to admits a request on this connection.
+    /// Whether the client certificate policy of the app configuration `active` allows a request on this connection.
     #[inline]
     pub(crate) fn is_admitted(&self, binding: &Arc<PortBinding>, active: &ActiveConfig) -> bool {
         active.tls().is_none_or(|tls| tls.policy_id() == self.last_policy.get() || self.admit(binding, tls))
@@ -113,8 +114,9 @@ impl TlsClient {
         true
     }
 
-    /// Closes the connection if an app that it has used no longer admits it. During a traffic split, it is enough that
-    /// one of the two generations admits it. Returns whether the connection stays open.
+    /// Closes the connection if the client certificate policy of an app that it has used no longer allows it. During a
+    /// traffic split, it is enough that one of the two generations allows it. Returns whether the connection stays
+    /// open.
     pub(crate) fn revalidate(&self) -> bool {
         for (binding, admitted_by) in &mut *self.apps.borrow_mut() {
             let active = binding.active.load();
@@ -138,7 +140,7 @@ impl TlsClient {
         true
     }
 
-    /// The identity of the client, if the app of an admitted request has verified one.
+    /// The details of the client certificate, if the app that accepted the request has verified one.
     pub(crate) fn identity(&self, active: &ActiveConfig) -> Option<&Identity> {
         let certificate = self.chain.first().filter(|_| active.verifies_clients())?;
         Some(self.identity.get_or_init(|| Box::new(Identity::from_der(certificate))))

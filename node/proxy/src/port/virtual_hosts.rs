@@ -12,12 +12,12 @@ use crate::{
 /// A host name or wildcard that only one app can own on a port, in lower case and without a trailing dot.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum HostClaim {
-    /// All names that no other app claims.
+    /// The catch-all host: matches all host names that no other app on the port serves.
     Any,
     Exact(Box<str>),
-    /// Names like `*.example.com`, stored as `example.com`.
+    /// A host name with a leading wildcard, such as `*.example.com`, stored as `example.com`.
     Suffix(Box<str>),
-    /// Names like `api.*`, stored as `api`.
+    /// A host name with a trailing wildcard, such as `api.*`, stored as `api`.
     Prefix(Box<str>),
 }
 
@@ -44,7 +44,7 @@ impl fmt::Display for HostClaim {
     }
 }
 
-/// The names that an app claims on one of its ports.
+/// The host names that an app serves on one of its ports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct HostClaims {
     pub(crate) names: BTreeSet<HostClaim>,
@@ -53,8 +53,8 @@ pub(crate) struct HostClaims {
 }
 
 impl HostClaims {
-    /// Returns the hosts configured on the port. If there are none, returns the hosts of the routes if every request
-    /// must match one of them, and otherwise the catch-all claim.
+    /// Returns the host names that an app serves on a port: those configured on the port; if there are none, the hosts
+    /// of its routes, provided that every request must match one of them; and otherwise the catch-all host.
     pub(crate) fn of(app: &AppConfig, port: &PortConfig) -> HostClaims {
         if !port.hosts.is_empty() {
             let names = port.hosts.iter().map(|host| HostClaim::parse(host)).collect();
@@ -80,7 +80,8 @@ impl HostClaims {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SharedSettings<'a> {
     protocol: Protocol,
-    /// Only the use of TLS must match: each app has its own TLS settings, selected by SNI.
+    /// Whether the port terminates TLS. Apps that share a port need not agree on other TLS settings: each has its own,
+    /// selected by SNI.
     has_tls: bool,
     proxy_protocol: ProxyProtocol,
     trusted_proxies: &'a [IpNet],

@@ -8,13 +8,13 @@ use super::{Proxy, tcp_port_key};
 use crate::event_loop::WorkerCommand;
 
 impl Proxy {
-    /// For tests of the audit: routes a port to another prepared generation of its app.
+    /// For tests of drift detection: routes a port to another prepared generation of its app.
     #[doc(hidden)]
     pub fn inject_wrong_generation(&self, address: IpAddr, port: u16, app: &str, generation: u64) -> bool {
         self.0.state().inject_wrong_generation(tcp_port_key(address, port), app, generation)
     }
 
-    /// For tests of the audit: makes a worker stop accepting on a port.
+    /// For tests of drift detection: makes a worker stop accepting connections on a port.
     #[doc(hidden)]
     pub fn inject_closed_listener(&self, address: IpAddr, port: u16, worker: usize) {
         if let Some(listener_id) = self.0.state().listener_id(tcp_port_key(address, port)) {

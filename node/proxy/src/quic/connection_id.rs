@@ -16,11 +16,13 @@ use ring::{
     rand::{SecureRandom, SystemRandom},
 };
 
-/// Length of a connection ID: a random nonce, followed by the encrypted owner.
+/// Length of a QUIC connection ID in bytes: a random nonce, followed by the encrypted ids of the worker and process
+/// that own the connection.
 pub(crate) const ID_BYTES: usize = NONCE_BYTES + OWNER_BYTES;
 const NONCE_BYTES: usize = 8;
 const OWNER_BYTES: usize = 4;
-/// Number of bytes that the mask is computed from.
+/// Size in bytes of the AES input block from which the mask that encrypts the worker and process ids in a QUIC
+/// connection ID is computed.
 const SAMPLE_BYTES: usize = 16;
 
 /// The worker and the process that own a connection.
@@ -31,7 +33,7 @@ pub(crate) struct Owner {
     pub(crate) process: u8,
 }
 
-/// The key that encrypts and decrypts the owner in a connection ID. All workers share it.
+/// The key that encrypts and decrypts the worker and process ids in a QUIC connection ID. All workers share it.
 pub(crate) struct CidKey(HeaderProtectionKey);
 
 impl CidKey {
@@ -59,7 +61,8 @@ impl CidKey {
         id
     }
 
-    /// Decodes the owner of a connection ID. `None` for a foreign ID; one in 256 foreign IDs is mistaken for ours.
+    /// Decodes the owning worker and process from a QUIC connection ID. `None` for an ID that this proxy did not issue;
+    /// one in 256 such IDs is mistaken for ours.
     pub(crate) fn decode(&self, id: &[u8]) -> Option<Owner> {
         let (nonce, masked) = id.split_at_checked(NONCE_BYTES)?;
         let masked: [u8; OWNER_BYTES] = masked.try_into().ok()?;

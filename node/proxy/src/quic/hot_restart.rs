@@ -16,9 +16,10 @@ use tokio::net::UnixDatagram;
 
 use super::socket::DatagramRouter;
 
-/// Length of the metadata that precedes a forwarded datagram.
+/// Length in bytes of the metadata that precedes a QUIC datagram forwarded to the old process during a hot restart.
 const META_BYTES: usize = 37;
-/// Maximum size of a forwarded message: more than any datagram on a typical network.
+/// Maximum size in bytes of a message that forwards a QUIC datagram to the old process during a hot restart: more than
+/// any datagram on a typical network.
 const MESSAGE_BYTES_MAX: usize = 2048;
 
 /// The new process's end of the channel to the old process.
@@ -33,7 +34,8 @@ pub(crate) enum ForwardResult {
     ProcessExited,
 }
 
-/// Opens a forwarding channel. The first end is for this process, the second for the new one.
+/// Opens the channel over which QUIC datagrams are forwarded during a hot restart. The first end is for this process,
+/// the second for the new one.
 pub(crate) fn open(router: &DatagramRouter) -> io::Result<(Socket, OwnedFd)> {
     let (old_end, new_end) = Socket::pair(Domain::UNIX, Type::SEQPACKET, None)?;
     old_end.set_nonblocking(true)?;

@@ -290,7 +290,8 @@ impl fmt::Debug for WorkerSocket {
 /// Lets one connection wait until the socket is writable again.
 struct WritablePoller {
     socket: Arc<WorkerSocket>,
-    /// Each waiting connection needs its own future, because the socket stores only one waker.
+    /// The future that waits until the UDP socket is writable. Each waiting connection needs its own, because the
+    /// socket stores only one waker.
     wait: Option<Pin<Box<dyn Future<Output = io::Result<()>> + Send + Sync>>>,
 }
 

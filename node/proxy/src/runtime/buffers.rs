@@ -3,7 +3,6 @@
 //! A [`Buffer`] exposes only the bytes that were read into it since it left the pool.
 
 use std::{
-    cell::{Cell, RefCell},
     io,
     ops::{Deref, DerefMut},
     pin::Pin,
@@ -38,7 +37,7 @@ impl Buffer {
         self.len = 0;
     }
 
-    /// Drops the first `n` bytes, and moves the others to the front.
+    /// Drops the first `n` bytes of the buffer, and moves the remaining bytes to the front.
     pub(crate) fn discard(&mut self, n: usize) {
         if n < self.len {
             self.copy_within(n.., 0);
@@ -46,7 +45,8 @@ impl Buffer {
         self.len -= n;
     }
 
-    /// Appends the bytes that `read` writes to the front of its argument, and returns their number.
+    /// Calls `read` with the buffer's free space, appends the bytes that it writes at the start of that space, and
+    /// returns their number.
     pub(crate) fn read_with(
         &mut self,
         read: impl FnOnce(&mut [u8]) -> io::Result<usize>,
@@ -96,7 +96,7 @@ impl ReadBufferPool {
         Buffer { memory: self.0.take().unwrap_or_else(|| vec![0; BUFFER_BYTES].into_boxed_slice()), len: 0 }
     }
 
-    /// Returns a buffer to the pool. One that was made larger than the others is not kept.
+    /// Returns a buffer to the pool. A buffer larger than the pool's standard size is dropped instead.
     pub(crate) fn put(&self, buffer: Buffer) {
         if buffer.memory.len() == BUFFER_BYTES {
             self.0.put(buffer.memory);

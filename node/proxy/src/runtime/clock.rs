@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 /// Resolution of every timeout for traffic.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
-/// The deadline of a timer that has none.
+/// Sentinel deadline for a timer that never expires.
 pub(crate) const NEVER: u64 = u64::MAX;
 /// Number of slots in the timer wheel. A more distant deadline is rechecked once per rotation, which also limits how
 /// long the timer of a finished connection stays in the wheel (6.4 s).
@@ -265,7 +265,7 @@ pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(NEVER)
 }
 
-/// Returns the first tick at or after `at`.
+/// Returns the number of the first clock tick at or after the time `at`, in milliseconds.
 fn tick_of(at: u64) -> u64 {
     at.div_ceil(millis(TICK))
 }

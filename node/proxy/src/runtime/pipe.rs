@@ -39,7 +39,8 @@ pub(crate) struct Pipe {
 }
 
 impl PipePool {
-    /// Takes an empty pipe; `None` if there are too many already.
+    /// Takes an empty splice pipe from the pool or opens one; `None` if the pipe limit is reached or opening has
+    /// failed.
     pub(crate) fn take(&self) -> Option<Pipe> {
         if let Some(pipe) = self.free.borrow_mut().pop() {
             return Some(pipe);
@@ -143,7 +144,7 @@ mod kernel {
     }
 }
 
-/// Without `splice`, everything is copied.
+/// Fallback for platforms without `splice`, where all data is copied through a buffer.
 #[cfg(not(target_os = "linux"))]
 mod kernel {
     use std::{convert::Infallible, io, os::fd::BorrowedFd};

@@ -66,7 +66,8 @@ impl ReadBuffer {
         read
     }
 
-    /// Moves the bytes to a buffer of twice the size, up to `max` bytes. Returns false if there are already `max` bytes.
+    /// Doubles the size of the read buffer, up to `max` bytes, and keeps its contents. Returns false if it already
+    /// holds `max` bytes.
     pub(crate) fn grow(&mut self, max: usize) -> bool {
         let bytes = self.bytes();
         if bytes.len() >= max {

@@ -5,7 +5,7 @@ use std::cell::RefCell;
 
 use tokio::task::yield_now;
 
-/// Number of items in one batch, which takes a few microseconds.
+/// Number of items that a sweep visits before it yields to other tasks. One such batch takes a few microseconds.
 const BATCH_SIZE: usize = 32;
 
 pub(crate) struct SweepList<T>(RefCell<Vec<T>>);
@@ -35,7 +35,8 @@ impl<T> SweepList<T> {
         while self.sweep_batch(&mut cursor, &mut keep) {}
     }
 
-    /// Sweeps one batch of items. Returns false if there are no more.
+    /// Visits one batch of items and removes those for which `keep` returns false. Returns false if no items are left
+    /// to visit.
     fn sweep_batch(&self, cursor: &mut usize, keep: &mut impl FnMut(&T) -> bool) -> bool {
         let mut items = self.0.borrow_mut();
         for _ in 0..BATCH_SIZE {

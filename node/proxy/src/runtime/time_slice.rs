@@ -6,7 +6,7 @@
 
 use std::{io, mem, time::Duration};
 
-/// Time slice of a traffic thread: a tenth of the default.
+/// Scheduler time slice of a worker thread that handles traffic: a tenth of the kernel's default.
 const TIME_SLICE: Duration = Duration::from_micros(300);
 
 /// Shortens the time slice of the calling thread, and leaves its other scheduling attributes unchanged. Older kernels

@@ -24,8 +24,8 @@ pub(crate) fn undelivered(to: &TcpStream) -> u32 {
     if left == 0 || to.peer_addr().is_err() { 0 } else { left }
 }
 
-/// The send queues of a session at its last idle timeout. A session that moves no bytes is not idle while a slow peer
-/// still reads what the kernel has queued for it.
+/// Bytes in a session's socket send queues, as sampled at its last idle timeout. A session that copies no bytes is not
+/// idle while a slow peer still reads what the kernel has queued for it.
 #[derive(Default)]
 pub(crate) struct SendQueues(u32);
 
@@ -81,7 +81,8 @@ mod kernel {
     }
 }
 
-/// Other systems do not report unacknowledged bytes, so a reset is sent without waiting.
+/// Fallback for systems other than Linux, which do not report unacknowledged bytes, so a connection is reset without
+/// waiting for delivery.
 #[cfg(not(target_os = "linux"))]
 mod kernel {
     use tokio::net::TcpStream;

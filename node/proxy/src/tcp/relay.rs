@@ -33,7 +33,7 @@ use crate::{
     worker::Worker,
 };
 
-/// Number of reads in one direction before it yields to other tasks: 1 MiB if the buffers are full.
+/// Number of reads after which one direction of a TCP session yields to other tasks: 1 MiB if the buffers are full.
 const YIELD_AFTER_READS: u32 = 32;
 
 /// Copies in both directions until both have ended, with splice(2) if neither connection uses TLS. `prefixes` are sent
@@ -144,14 +144,14 @@ pub(crate) async fn relay<U: UpstreamIo>(
     CopyResult { reason, bytes_up: written[0], bytes_down: written[1] }
 }
 
-/// One direction of a session.
+/// One direction of a relayed session: client to upstream, or upstream to client.
 struct Direction<'a> {
     prefix: Bytes,
     /// Buffer for bytes that were read; held only while there are any.
     buffer: Option<Buffer>,
     filled: std::ops::Range<usize>,
     state: DirectionState,
-    /// Whether something was written since the last flush, which the TLS layer may still buffer.
+    /// Whether data was written since the last flush and may still be buffered in the TLS layer.
     is_unflushed: bool,
     /// Whether a write to the sink has failed.
     write_failed: bool,
@@ -277,7 +277,8 @@ impl<'a> Direction<'a> {
     }
 }
 
-/// An incomplete stream is reset when it is dropped (RFC 9113 §5.4.2).
+/// Lets an HTTP/2 stream be the upstream side of a session. An incomplete stream is reset when it is dropped (RFC 9113
+/// §5.4.2).
 impl UpstreamIo for ClientStreamIo {
     /// RST_STREAM follows the data in order, so data can be lost only when the process exits.
     async fn wait_delivered(&mut self, worker: &Worker, timer: &Timer) {

@@ -19,8 +19,8 @@ use tokio::{
 
 use crate::{net::raw_io, worker::Worker};
 
-/// Maximum number of reads before a connection is registered. Only a registered socket makes a task that always has
-/// data to read yield to other tasks.
+/// Maximum number of reads before a connection is registered with the tokio reactor. A task that always has data to
+/// read yields to other tasks only if its socket is registered.
 const UNREGISTERED_READS_MAX: u8 = 4;
 
 /// A client connection without TLS, registered with the reactor on demand.
@@ -35,7 +35,8 @@ struct UnregisteredStream {
     stream: std::net::TcpStream,
     worker: Rc<Worker>,
     reads_left: u8,
-    /// The clock tick at the first call of `poll_registered`, if any. The connection is registered after that tick.
+    /// The clock tick at the first call of `poll_registered`, if any. The connection is registered with the reactor
+    /// after that tick.
     first_polled_tick: Option<u64>,
 }
 
@@ -107,8 +108,8 @@ impl LazySocket {
         self.registered.get_mut().map(Pin::new).ok_or_else(|| ErrorKind::NotConnected.into())
     }
 
-    /// Tries an operation on the unregistered connection. Returns `None` if the connection is already registered, or
-    /// has to be because the operation would block.
+    /// Tries an I/O operation on a connection that is not registered with the reactor. Returns `None` if the connection
+    /// is already registered, or must be registered because the operation would block.
     fn try_unregistered<T>(
         &mut self,
         mut operation: impl FnMut(&mut UnregisteredStream) -> io::Result<T>,

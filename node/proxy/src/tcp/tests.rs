@@ -12,7 +12,7 @@ use super::*;
 use crate::{
     limit::admission::Admission,
     runtime::clock::TICK,
-    upstream::{balance::Strategies, local_apps::RequestCounts},
+    upstream::balance::Strategies,
     worker::{HandshakeLimits, Worker, WorkerShared, overload::Overload},
 };
 
@@ -39,7 +39,7 @@ fn worker() -> Worker {
     Worker::new(0, Arc::new(shared))
 }
 
-/// Returns the far end and the near end of a connection.
+/// Returns both ends of a new TCP connection: the peer's end, then the proxy's end.
 async fn pair() -> (TcpStream, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (far, near) = tokio::join!(TcpStream::connect(listener.local_addr().unwrap()), listener.accept());
@@ -51,7 +51,7 @@ async fn send_bulk(worker: &Worker) -> (u64, u64) {
     let (mut client, client_near) = pair().await;
     let (mut upstream, upstream_near) = pair().await;
     let sent: Vec<u8> = (0..BULK_BYTES).map(|i| (i / 7 + i / 4096).to_le_bytes()[0]).collect();
-    let metrics = worker.apps.metrics(&worker, &"app".into());
+    let metrics = worker.apps.metrics(worker, &"app".into());
     let streams = Streams { client: client_near, upstream: upstream_near };
     let timer = worker.clock.timer();
     let before = (metrics.received_client.pending(), metrics.sent_upstream.pending());

@@ -24,11 +24,13 @@ use crate::{
 
 /// The rules for client certificates on one port.
 pub(crate) struct Policy {
-    /// Unique id of the policy. A port keeps its policy for as long as the source is unchanged.
+    /// Unique id of a client certificate policy. A port keeps its policy for as long as its client CAs, CRLs and mode
+    /// are unchanged.
     pub(crate) id: u64,
     /// The verifier of client certificates; `None` if no certificate is requested.
     pub(super) verifier: Option<Arc<dyn ClientCertVerifier>>,
-    /// The CAs, CRLs and mode that the verifier was built from; `None` if the port has no client CA.
+    /// The CAs, CRLs and client authentication mode that the client certificate verifier was built from; `None` if the
+    /// port has no client CA.
     pub(crate) source: Option<Arc<ClientPolicy>>,
 }
 
@@ -44,7 +46,8 @@ pub struct ClientPolicy {
 }
 
 impl Policy {
-    /// Loads the files in `config`. Returns `previous` if their content is unchanged.
+    /// Loads the client certificate policy from the CA and CRL files in `config`. Returns `previous` if their content
+    /// is unchanged.
     pub(crate) fn load(config: &TlsConfig, previous: Option<&Arc<Policy>>) -> Result<Arc<Policy>, String> {
         let ca_path = config.client_ca.as_deref().map(files::ca_path);
         let crl_path = config.client_crl.as_deref().map(files::ca_path);
@@ -57,7 +60,7 @@ impl Policy {
         }
     }
 
-    /// Builds a policy from `source`. The paths are only used in error messages.
+    /// Builds a client certificate policy from `source`. The CA and CRL file paths are only used in error messages.
     pub(super) fn new(
         source: Option<Arc<ClientPolicy>>,
         ca_path: &Path,
@@ -86,7 +89,7 @@ impl Policy {
         self.verify(chain).is_ok()
     }
 
-    /// Like [`Policy::admits`], but returns the reason for a rejection.
+    /// Verifies a client's certificate chain like [`Policy::admits`], but returns the reason for a rejection.
     pub(crate) fn verify(&self, chain: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
         match (&self.verifier, chain.split_first()) {
             (Some(verifier), Some((leaf, intermediates))) => {

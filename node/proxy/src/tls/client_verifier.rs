@@ -64,11 +64,10 @@ pub(super) fn build(bundle: &Pem<'_>, crls: &[Crl], mode: ClientAuth) -> Result<
     Ok(Arc::new(BundleVerifier { all, same_name_cas, self_signed }))
 }
 
-/// Returns the CRLs to pass to the verifier, or an error if they do not belong to the bundle. The input is sorted
-/// newest first.
-///
-/// A CRL whose issuer is not in the bundle may be from an intermediate CA that clients send, or from a CA that is being
-/// added or removed. It is kept if another CRL in the file is signed by a CA of the bundle.
+/// Returns the CRLs to pass to the client certificate verifier, or an error if they do not belong to the CA bundle. The
+/// input is sorted newest first. A CRL whose issuer is not in the bundle may be from an intermediate CA that clients
+/// send, or from a CA that is being added or removed. It is kept if another CRL in the file is signed by a CA of the
+/// bundle.
 fn usable_crls<'a>(parsed_crls: Vec<ParsedCrl<'a>>, cas: &[Ca<'_>]) -> Result<Vec<ParsedCrl<'a>>, String> {
     let mut usable: Vec<ParsedCrl<'_>> = Vec::new();
     for crl in parsed_crls {
@@ -168,7 +167,7 @@ impl<'a> ParsedCrl<'a> {
     }
 }
 
-/// A certificate of the bundle.
+/// One certificate of the client CA bundle.
 struct Ca<'a> {
     anchor: TrustAnchor<'static>,
     der: &'a CertificateDer<'static>,
@@ -183,7 +182,7 @@ impl Ca<'_> {
             .is_some_and(|certificate| !self.is_issued_by(self) && crl.revokes(certificate))
     }
 
-    /// Returns the CA as a client certificate, if it is self-signed.
+    /// If this CA certificate is self-signed, returns it as a certificate that a client may present as its own.
     fn as_client(&self, parsed_crls: &[ParsedCrl<'_>]) -> Option<SelfSigned> {
         let certificate = self.certificate.as_ref().filter(|_| self.is_issued_by(self))?;
         let usage = certificate.extended_key_usage().ok()?;
@@ -258,7 +257,8 @@ impl fmt::Debug for CaAsClient {
 
 #[derive(Debug)]
 struct BundleVerifier {
-    /// The verifier with all CAs and CRLs. It rejects a client if it first finds the CRL of another CA with the same name.
+    /// The client certificate verifier built from all CAs and CRLs. If two CAs have the same subject name, it may find
+    /// the CRL of the wrong CA first and then reject a valid client.
     all: Verifier,
     /// One verifier for each CA that shares its name with another, as during a key rollover. Each lacks the CRLs of the
     /// other CAs of that name.

@@ -6,7 +6,8 @@ use rustls::{AlertDescription, CertificateError, Error, PeerIncompatible};
 
 use crate::metrics::{self, families::HANDSHAKE_FAILURE_REASONS};
 
-/// Minimum time between two log lines of one worker for one reason, in milliseconds. Scanners cause failures constantly.
+/// Minimum time between two TLS handshake failure logs with the same reason on one worker, in milliseconds. Scanners
+/// cause failures constantly.
 const LOG_INTERVAL_MS: u64 = 1_000;
 
 /// Why a handshake failed.
@@ -44,7 +45,8 @@ pub(crate) struct HandshakeFailure<'a> {
 pub(crate) struct FailureLog([Cell<(u64, u64)>; HANDSHAKE_FAILURE_REASONS.len()]);
 
 impl FailureLog {
-    /// Counts a failure, and logs it at info level unless it is rate limited. `now` is the time of the worker's clock.
+    /// Counts a TLS handshake failure, and logs it at info level unless the log is rate limited. `now` is the time of
+    /// the worker's clock.
     pub(crate) fn record(&self, now: u64, failure: &HandshakeFailure<'_>) {
         let HandshakeFailure { app, client, server_name, reason, error } = *failure;
         let (state, label) = (&self.0[reason as usize], HANDSHAKE_FAILURE_REASONS[reason as usize]);
@@ -95,7 +97,8 @@ impl FailureReason {
         }
     }
 
-    /// Returns the reason for a TLS alert sent to a client. With QUIC, the alert is all that is known about the error.
+    /// Returns the handshake failure reason that corresponds to a TLS alert sent to a client. With QUIC, the alert is
+    /// all that is known about the error.
     pub(crate) fn from_alert(alert: u8) -> FailureReason {
         match AlertDescription::from(alert) {
             AlertDescription::UnrecognisedName => FailureReason::UnknownServerName,

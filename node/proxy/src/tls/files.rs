@@ -20,7 +20,7 @@ const EXTENSIONS: [&str; 3] = ["pem", "crt", "cer"];
 #[derive(Clone, Debug)]
 pub(super) enum CertificateLocation {
     Files {
-        /// The name for metrics and messages.
+        /// The certificate's name, as shown in metrics and messages.
         name: String,
         /// The file with the certificate and its chain.
         chain: PathBuf,

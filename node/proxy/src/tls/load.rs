@@ -1,18 +1,8 @@
 //! Loads the certificates of a port.
 
-use std::{net::IpAddr, path::Path, sync::Arc};
+use std::sync::Arc;
 
-use rustls::{
-    RootCertStore,
-    crypto::CryptoProvider,
-    pki_types::{CertificateDer, PrivateKeyDer},
-    sign::{CertifiedKey, SigningKey},
-};
-use x509_parser::{
-    extensions::GeneralName,
-    prelude::{ASN1Time, FromDer, X509Certificate},
-    x509::X509Name,
-};
+use rustls::sign::CertifiedKey;
 
 use crate::{
     certificate::{
@@ -22,7 +12,6 @@ use crate::{
         store::Entry,
     },
     config::TlsConfig,
-    secret::Secret,
     tls::files::{self, CertificateLocation},
 };
 

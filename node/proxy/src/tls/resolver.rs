@@ -13,7 +13,7 @@ use rustls::{
 use super::{files, load};
 use crate::{
     certificate::{
-        self, chain,
+        self,
         select::{Kind, Rank, Request},
         store::{Entry, Ranked, Store, wildcard_of},
     },
@@ -21,7 +21,8 @@ use crate::{
     metrics,
 };
 
-/// Maximum number of certificates of a store to consider for a client whose SNI is missing or unknown.
+/// Maximum number of certificates from a certificate store to consider as defaults for a client whose SNI is missing or
+/// unknown.
 const DEFAULTS_MAX: usize = 16;
 
 /// The certificates of one port. A host may have several, for clients that support only some kinds of keys.
@@ -34,7 +35,7 @@ pub(super) struct Resolver {
     stores: Vec<StoreHosts>,
 }
 
-/// The hosts for which a port takes certificates from a store.
+/// The host names for which a port loads its certificates from a certificate store.
 #[derive(Debug)]
 struct StoreHosts {
     store: Store,
@@ -106,8 +107,8 @@ impl Resolver {
         !self.covering(host, certificate::now()).is_empty()
     }
 
-    /// Returns the certificates currently served to clients, possibly with duplicates. `scanned` collects the stores
-    /// whose certificates are all in use, so that each is read only once.
+    /// Returns the certificates currently served to clients, possibly with duplicates. `scanned` collects the
+    /// certificate stores whose certificates are all in use, so that each store is read only once.
     pub(super) fn served(&self, scanned: &mut Vec<Store>) -> Vec<Arc<Entry>> {
         let now = certificate::now();
         let mut hosts: Vec<String> = self.by_host.keys().cloned().collect();
@@ -142,7 +143,7 @@ impl Resolver {
     }
 
     /// Returns the default certificates, for a missing or unknown SNI: those of the first host that has any, or else
-    /// the first stored and listed ones.
+    /// the first ones in the certificate store and in the configuration.
     fn defaults(&self, now: i64) -> Vec<Arc<Entry>> {
         let mut hosts = self.stores.iter().flat_map(|source_hosts| source_hosts.ordered.iter());
         if let Some(ranked) =

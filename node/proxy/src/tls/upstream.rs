@@ -24,7 +24,7 @@ use crate::{
 
 /// How to connect to the endpoints of a pool: with or without TLS, and with which HTTP version.
 pub(crate) struct UpstreamTransport {
-    /// The settings that this was made from. Two transports with the same settings are equal.
+    /// The upstream TLS settings that this transport was built from. Two transports with the same settings are equal.
     tls_config: Option<UpstreamTls>,
     /// Whether any server certificate is accepted without verification.
     skip_verification: bool,
@@ -34,11 +34,11 @@ pub(crate) struct UpstreamTransport {
     tls: Option<ArcSwap<ClientConfig>>,
     /// The ALPN protocols offered in the TLS handshake.
     alpn: Vec<Vec<u8>>,
-    /// The state of the files at the last load, for change detection.
+    /// The state of the upstream TLS files at the last load, for change detection.
     file_stamps: ChangeDetector,
     /// The name that an endpoint's certificate must have; `None`: the host of the target.
     server_name: Option<ServerName<'static>>,
-    /// Whether a failed handshake has been reported since the files last changed.
+    /// Whether a failed upstream TLS handshake has been logged since the TLS files last changed.
     failure_logged: AtomicBool,
 }
 
@@ -58,7 +58,7 @@ impl std::fmt::Debug for UpstreamTransport {
 }
 
 impl UpstreamTransport {
-    /// Creates the transport of a pool. `None`: HTTP/1.1 or plain bytes, without TLS.
+    /// Creates the upstream transport of a pool. Returns `None` if the pool uses HTTP/1.1 or raw TCP, without TLS.
     pub(crate) fn compile(
         pool: &PoolConfig,
         is_http: bool,
@@ -85,7 +85,7 @@ impl UpstreamTransport {
         })))
     }
 
-    /// Reloads the files if they have changed. If they are invalid, the old settings stay in use.
+    /// Reloads the upstream TLS files if they have changed. If they are invalid, the old settings stay in use.
     pub(crate) fn refresh(&self) {
         let (Some(config), Some(tls)) = (&self.tls_config, &self.tls) else { return };
         if !self.file_stamps.detect_change(file_stamps(config)) {
@@ -108,7 +108,8 @@ impl UpstreamTransport {
         }
     }
 
-    /// The TLS settings and the expected name for an endpoint of `target`, as the user wrote it. `None`: no TLS.
+    /// Returns the TLS client config and the expected server name for an endpoint of `target`, which is the target as
+    /// configured. Returns `None` if the pool does not use TLS.
     pub(crate) fn tls(
         &self,
         target: &str,
@@ -129,8 +130,8 @@ impl UpstreamTransport {
         Ok(Some((config.load_full(), name)))
     }
 
-    /// Reports why a handshake failed, once until the files change. Without health checks, every request would
-    /// otherwise fail without a message.
+    /// Logs why an upstream TLS handshake failed, only once until the TLS files change. Without health checks, every
+    /// request would otherwise fail without a message.
     pub(crate) fn log_handshake_failure(&self, target: &str, error: &io::Error) {
         if error.kind() == io::ErrorKind::InvalidData && !self.failure_logged.swap(true, Relaxed) {
             let error = error::describe(error);

@@ -21,7 +21,8 @@ use socket2::SockAddr;
 
 /// Largest number of datagrams that one system call moves.
 pub(crate) const BATCH: usize = 32;
-/// Buffer size of one slot: enough for the largest datagram, or for several coalesced by GRO.
+/// Size of the buffer for one entry of a datagram batch: enough for the largest datagram, or for several coalesced by
+/// GRO.
 const SLOT_BYTES: usize = 1 << 16;
 /// Buffer size for the control messages of a datagram: an address of either family, and the segment size.
 const CONTROL_BYTES: usize = 128;
@@ -52,7 +53,8 @@ impl RecvMeta {
     }
 }
 
-/// A datagram to send: its slot in the batch, and its new addresses.
+/// A datagram to send to a client: the index of its buffer in the receive batch, and the source and destination
+/// addresses to send it with.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reply {
     pub(crate) slot: usize,
@@ -68,7 +70,8 @@ pub(crate) struct Reply {
 struct ControlBuffer([u8; CONTROL_BYTES]);
 
 pub(crate) struct Batch {
-    /// One slot of [`SLOT_BYTES`] for each datagram. The kernel only allocates pages for the slots that are used.
+    /// One buffer of [`SLOT_BYTES`] for each datagram in the batch. The kernel only allocates pages for the buffers
+    /// that are used.
     bytes: Box<[u8]>,
     names: Box<[libc::sockaddr_storage]>,
     controls: Box<[ControlBuffer]>,
@@ -96,7 +99,7 @@ impl Default for Batch {
 }
 
 impl Batch {
-    /// Returns what was received into a slot by the last call.
+    /// Returns the metadata of the datagram that the last receive call stored in buffer `slot` of the batch.
     pub(crate) fn received(&self, slot: usize) -> Option<RecvMeta> {
         self.received[slot]
     }
@@ -236,7 +239,8 @@ pub(crate) fn send(socket: BorrowedFd<'_>, bytes: &[u8], segment: usize) -> io::
     }
 }
 
-/// Whether sending the same datagrams one by one would fail, too.
+/// Whether this error from a send with UDP segmentation offload (GSO) would also occur if the datagrams were sent one
+/// by one.
 fn fails_without_gso(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::ConnectionRefused)
 }

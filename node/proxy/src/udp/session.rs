@@ -25,12 +25,13 @@ pub(super) struct FlowKey {
     pub(super) client: SocketAddr,
     /// The address that the client has sent to, if the port listens on several.
     pub(super) local: Option<LocalAddr>,
-    /// The endpoint and the generation of a per-request session; `None` if the session receives all datagrams of its
-    /// client.
+    /// The endpoint and the generation of a UDP session that lasts for a single request; `None` if the session forwards
+    /// all datagrams of its client.
     pub(super) route: Option<(usize, u64)>,
 }
 
-/// The socket of a session. It may outlive its session for a moment.
+/// The upstream socket and the state of a UDP session. The socket may be kept briefly for reuse after the session has
+/// ended.
 pub(super) struct Session {
     pub(super) flow: FlowKey,
     pub(super) socket: mio::net::UdpSocket,
@@ -56,7 +57,8 @@ pub(super) struct SessionState {
     responses_per_request: u32,
     pending_responses: u64,
     has_response: bool,
-    /// Whether the first datagram is a retry, which was already counted for the target that refused it.
+    /// Whether the session's first datagram is a retry, and was therefore already counted in the metrics when it was
+    /// sent to the target that refused it.
     is_counted: bool,
     received: u64,
     sent: u64,

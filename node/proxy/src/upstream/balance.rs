@@ -97,8 +97,8 @@ impl Strategies {
         self.0.insert(name.into(), Strategy { factory: Arc::new(factory), layout: None });
     }
 
-    /// Registers a strategy that needs lookup data. `layout` runs once for each published set, and every worker gets
-    /// its result from [`EndpointSet::layout`].
+    /// Registers a load balancing strategy that needs precomputed lookup data, such as a hash ring. `layout` runs once
+    /// for each published endpoint set, and every worker gets its result from [`EndpointSet::layout`].
     pub fn register_with_layout<T: Any + Send + Sync>(
         &mut self,
         name: impl Into<String>,
@@ -114,7 +114,8 @@ impl Strategies {
         self.0.get(name).map(|strategy| (strategy.factory)())
     }
 
-    /// Returns the function that prepares the lookup data of this strategy, if it needs any.
+    /// Returns the function that precomputes the named load balancing strategy's lookup data, such as a hash ring, if
+    /// it needs any.
     pub fn layout(&self, name: &str) -> Option<Layout> {
         self.0.get(name)?.layout.clone()
     }

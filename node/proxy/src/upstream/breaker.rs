@@ -21,8 +21,8 @@ pub(super) enum CircuitState {
     Open {
         until: Instant,
     },
-    /// A few trial requests may be sent to the endpoint. If their outcome is never reported, new ones are allowed
-    /// `open_for` after `since`.
+    /// The circuit breaker is half-open: a few trial requests may be sent to the endpoint. If their outcome is never
+    /// reported, new ones are allowed once the duration `open_for` has passed after `since`.
     HalfOpen {
         since: Instant,
     },
@@ -51,9 +51,10 @@ impl CircuitState {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Circuit {
     pub(super) state: CircuitState,
-    /// Cumulative (requests, errors) at the start of each bucket, oldest first. The totals only increase.
+    /// Cumulative (requests, errors) at the start of each bucket of the circuit breaker's sliding window, oldest first.
+    /// The totals only increase.
     bucket_totals: Vec<(u64, u64)>,
-    /// When the next bucket begins.
+    /// When the next bucket of the circuit breaker's sliding window begins.
     next_bucket_at: Option<Instant>,
 }
 
@@ -129,7 +130,7 @@ impl Circuit {
         Transition::HalfOpened
     }
 
-    /// Starts a new bucket, and drops the one that leaves the window.
+    /// Starts a new bucket in the circuit breaker's sliding window, and drops the bucket that falls out of the window.
     fn start_bucket(&mut self, totals: (u64, u64), config: &BreakerConfig, now: Instant) {
         if self.bucket_totals.len() >= BUCKETS as usize {
             self.bucket_totals.remove(0);

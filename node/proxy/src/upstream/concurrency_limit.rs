@@ -195,8 +195,8 @@ pub(crate) async fn wait<T, E>(
     .await
 }
 
-/// Picks a spillover endpoint when the chosen one is at its limit: the one with the fewest in-flight requests, if below
-/// `max`. On a tie, the first one from `start` on wins, so that equal keys still get the same endpoint. Pure.
+/// Picks another endpoint when the chosen one is at its concurrency limit: the one with the fewest in-flight requests,
+/// if below `max`. On a tie, the first one from `start` on wins, so that equal hash keys still get the same endpoint.
 pub(crate) fn pick_spillover(
     available: &[u32],
     in_use: impl Fn(u32) -> usize,

@@ -39,7 +39,8 @@ pub(crate) struct UpstreamConn {
     pub(crate) read_buf: ReadBuffer,
     /// Whether any response byte has been received since the request started.
     has_received: bool,
-    /// Counts the connection as open. `None` for an HTTP/2 stream, whose connection is counted only once.
+    /// Guard that counts the upstream connection as open in the metrics. `None` for an HTTP/2 stream, whose shared
+    /// connection is counted only once.
     active: Option<UpstreamGuard>,
 }
 

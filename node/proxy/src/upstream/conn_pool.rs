@@ -30,8 +30,9 @@ pub(crate) use multiplexed::{MultiplexedPool, PendingConnect};
 #[derive(Default)]
 pub(crate) struct LocalEndpoints(HashMap<Address, Vec<Rc<LocalEndpoint>>>);
 
-/// Number of sweeps for which an endpoint is kept although no generation uses it. A traffic shift releases the old
-/// generation before it starts using the new one, and pooled connections should survive that gap.
+/// Number of periodic connection pool cleanups for which an endpoint is kept although no generation uses it. A traffic
+/// shift releases the old generation before it starts using the new one, and pooled connections should survive that
+/// gap.
 const UNUSED_SWEEPS_MAX: u32 = 10;
 
 impl LocalEndpoints {
@@ -131,13 +132,14 @@ pub(crate) struct LocalEndpoint {
     /// Per-target request metrics, registered on first use if the app enables them.
     request_metrics: OnceCell<Rc<TargetDetailMetrics>>,
     pending: Cell<u32>,
-    /// Expected response time, while a strategy needs it.
+    /// The endpoint's expected response time, tracked only while the load balancing strategy needs it.
     latency: Cell<Latency>,
-    /// Number of sweeps in a row that found this endpoint unused.
+    /// Number of consecutive connection pool cleanups that found this endpoint unused.
     unused_sweeps: Cell<u32>,
     /// Idle HTTP/1.1 connections, reused in LIFO order so that few connections stay busy and the rest can time out.
     idle: RefCell<Vec<IdleConn>>,
-    /// Lowest number of idle connections since the last sweep, which is the number that were never needed.
+    /// Lowest number of idle connections since the last connection pool cleanup, which is the number that were never
+    /// needed in that period.
     min_idle_since_sweep: Cell<usize>,
     /// The target as the user wrote it.
     pub(crate) target: Arc<str>,
@@ -375,16 +377,17 @@ impl LocalEndpoint {
         self.address == other.address && self.settings.transport == other.settings.transport
     }
 
-    /// Returns an idle connection to the pool, even above `max_idle` until the next sweep. Connections opened for a
-    /// burst are often needed again right away, and their number never exceeds the peak number of concurrent requests.
+    /// Returns an idle connection to the pool, which may exceed `max_idle` until the next periodic cleanup. Connections
+    /// opened for a burst are often needed again right away, and their number never exceeds the peak number of
+    /// concurrent requests.
     pub(crate) fn checkin(&self, conn: UpstreamConn, now: u64) {
         if self.settings.max_idle > 0 && !conn.is_http2() {
             self.idle.borrow_mut().push(IdleConn { conn, since: now });
         }
     }
 
-    /// Closes connections that have timed out or were closed by the peer. Also closes, oldest first, those above
-    /// `max_idle` that were not needed since the last sweep.
+    /// Closes idle connections that have timed out or were closed by the peer. Also closes, oldest first, those above
+    /// `max_idle` that were not needed since the previous cleanup.
     fn sweep(&self, now: u64) {
         let timeout = millis(self.settings.idle_timeout);
         let mut cx = Context::from_waker(Waker::noop());

@@ -58,8 +58,8 @@ use socket2::SockRef;
 
 /// How long to wait for one address before the other family is tried as well (RFC 8305 §5, Connection Attempt Delay).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
-/// How long to prefer the family that was faster. RFC 6555 §4.2 suggests ten minutes, for a client that may have moved
-/// to another network since.
+/// How long to prefer the IP address family (IPv4 or IPv6) that won a Happy Eyeballs race. RFC 6555 §4.2 suggests ten
+/// minutes, for a client that may have moved to another network since.
 const FAMILY_PREFERENCE_TTL: Duration = Duration::from_secs(60);
 /// How long sent data may stay unacknowledged before the connection is dropped, regardless of the response timeout
 /// (tcp(7), TCP_USER_TIMEOUT).
@@ -90,7 +90,7 @@ pub(crate) enum ConnectError {
 pub(crate) struct Attempts<'a> {
     pool: &'a LocalPool,
     view: Rc<EndpointView>,
-    /// Hash key for strategies that hash.
+    /// The request's hash key, for hash-based load balancing strategies.
     key: Option<u64>,
     /// Indexes of the endpoints that were tried. The vector is not allocated until the first attempt has failed.
     tried: Vec<u32>,
@@ -107,9 +107,10 @@ pub(crate) struct Attempts<'a> {
 /// When the socket options of a new connection are set. Each option costs a system call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SocketOptionTiming {
-    /// The options are set before the socket connects. This is for pooled connections.
+    /// The socket options are set before the socket connects. This is for pooled connections.
     Now,
-    /// The caller sets the options later (see [`crate::tcp`]): most sessions end before they need the options.
+    /// The caller sets the socket options after connecting (see [`crate::tcp`]), because most TCP sessions end before
+    /// they need them.
     Later,
 }
 
@@ -203,7 +204,7 @@ impl SessionEndpoint {
         &self.in_flight.0
     }
 
-    /// Reports the outcome, as [`Attempts::report`] does.
+    /// Reports the session's success or failure at its endpoint, as [`Attempts::report`] does.
     pub(crate) fn report(&self, services: &Services, outcome: Outcome) {
         if let Some(record) = &self.stats {
             record.report(services.index, outcome, self.is_half_open);
@@ -237,7 +238,8 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Prepares the attempts of a TCP session. The caller sets the socket options later, once they are needed.
+    /// Creates the state that tracks the upstream connection attempts of a TCP session. The caller sets the socket
+    /// options later, once they are needed.
     pub(crate) fn for_session(
         services: &Services,
         pool: &'a LocalPool,
@@ -259,7 +261,7 @@ impl<'a> Attempts<'a> {
         self.tried.extend(excluded.map(|(index, _)| index));
     }
 
-    /// Excludes all endpoints but this one, provided that it may still get traffic.
+    /// Restricts load balancing to the given endpoint, provided that it is still eligible for traffic.
     pub(crate) fn restrict_to(&mut self, endpoint: &LocalEndpoint) {
         let EndpointView { set, endpoints, .. } = &*self.view;
         let usable = || set.available.iter().chain(&set.reserve).copied();
@@ -385,7 +387,7 @@ impl<'a> Attempts<'a> {
         self.view.set.endpoints[picked.index as usize].down_token.as_ref()
     }
 
-    /// Reports the outcome at the picked endpoint. Call this once per attempt.
+    /// Reports the success or failure of an attempt at the picked endpoint. Call this once per attempt.
     pub(crate) fn report(&self, services: &Services, picked: &PickedEndpoint, outcome: Outcome) {
         let Endpoint { stats, is_half_open, .. } = &self.view.set.endpoints[picked.index as usize];
         if let Some(stats) = stats {
@@ -592,7 +594,7 @@ pub(crate) async fn preconnect(
 }
 
 enum AttemptError {
-    /// Nothing listens at the address.
+    /// The connection was refused: nothing listens at the endpoint's address.
     Refused,
     Failed,
     Expired(Expiry),

@@ -10,9 +10,9 @@ use super::{
     resolve::{NameState, Query, ResolvedAddress, ResolverState, SrvData},
 };
 
-/// Name of the source of targets such as `docker:app=web`.
+/// Name of the service discovery source that resolves targets such as `docker:app=web`.
 const DOCKER: &str = "docker";
-/// Prefix of the targets of all other sources: `custom:NAME:QUERY`.
+/// Prefix of targets that use any service discovery source other than Docker: `custom:NAME:QUERY`.
 const CUSTOM_PREFIX: &str = "custom:";
 
 /// A service discovery source, which resolves a target to its endpoints.
@@ -55,12 +55,12 @@ impl Endpoints {
 pub struct Sources(BTreeMap<String, Arc<dyn Source>>);
 
 impl Sources {
-    /// Registers a source under a name, replacing any existing source of that name.
+    /// Registers a service discovery source under a name, replacing any existing source of that name.
     pub fn register(&mut self, name: impl Into<String>, source: impl Source + 'static) {
         self.0.insert(name.into(), Arc::new(source));
     }
 
-    /// Returns the names of all sources.
+    /// Returns the names of all registered service discovery sources.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.0.keys().map(String::as_str)
     }

@@ -15,14 +15,14 @@ use crate::{config::PoolConfig, metrics::Outcome};
 /// Outcome counters of one endpoint. They exist only if the pool uses outlier detection or a circuit breaker.
 #[derive(Debug)]
 pub(crate) struct EndpointStats {
-    /// Number of consecutive failures at which the pool task is notified; 0 = off.
+    /// Number of consecutive failures at which the pool's background task is woken to eject the endpoint; 0 = off.
     failures_max: u32,
     consecutive_failures: AtomicU32,
-    /// One entry per worker; empty without a circuit breaker.
+    /// Request and error counts of the endpoint, one entry per worker; empty without a circuit breaker.
     counts: Box<[WorkerCounts]>,
     /// Number of requests that may still try a half-open circuit.
     trial_permits: AtomicU32,
-    /// Wakes the pool task.
+    /// Wakes the pool's background task, which runs outlier detection and updates the circuit breakers.
     notify: Arc<Notify>,
 }
 
@@ -54,7 +54,8 @@ impl EndpointStats {
         })
     }
 
-    /// Records an outcome. `is_trial` means that the circuit was half-open, so the pool task is waiting for this outcome.
+    /// Records the success or failure of a request. `is_trial` means that the circuit breaker was half-open, so the
+    /// pool's background task is waiting for this result.
     pub(crate) fn report(&self, worker: usize, outcome: Outcome, is_trial: bool) {
         if let Some(counts) = self.counts.get(worker) {
             // Adds one by a load and a store, not by an atomic addition: this worker is the only writer.

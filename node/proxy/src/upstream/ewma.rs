@@ -2,19 +2,20 @@
 //!
 //! This is Finagle's "Peak EWMA" with a penalty for failures, so that an endpoint that fails fast does not look fast.
 
-/// Time after which an old peak has lost 63 % of its weight if no new one has come, in milliseconds (Finagle's
-/// default).
+/// Decay time of the peak EWMA of response times, in milliseconds: a latency peak has lost 63 % of its weight after
+/// this time, unless there is a new one (Finagle's default).
 const DECAY_MILLIS: f64 = 10_000.0;
 /// Minimum response time recorded for a failure, in microseconds. A failure also counts as at least twice the expected
 /// time, so that it is penalized even where every response is slow.
 const FAILURE_MICROS: f64 = 1e6;
-/// Cap on the doubled failure penalty, in microseconds. Above it, an endpoint would need minutes to receive traffic again.
+/// Upper bound on the response time recorded for a failure, which counts as twice the expected time, in microseconds.
+/// Above it, an endpoint would need minutes to receive traffic again.
 const FAILURE_MICROS_MAX: f64 = 60e6;
 
 /// The average response time of one endpoint.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Latency {
-    /// Average in microseconds; 0 before the first sample.
+    /// Moving average of the response time in microseconds; 0 before the first sample.
     micros: f64,
     updated_at_millis: u64,
 }

@@ -10,9 +10,9 @@ use http::{HeaderMap, Request, Response};
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// Maximum size of a response body, in bytes; a normal one has seven.
+/// Maximum size of the body of a gRPC health check response, in bytes; a normal one has seven.
 const RESPONSE_BYTES_MAX: usize = 4 << 10;
-/// Size of the prefix of each message, in bytes: a flag for compression, and the length in four bytes.
+/// Size of the prefix of each gRPC message, in bytes: a one-byte compression flag and a four-byte length.
 const PREFIX_BYTES: usize = 5;
 /// The gRPC status `NOT_FOUND`: the server has no service of that name.
 const NOT_FOUND: &str = "5";

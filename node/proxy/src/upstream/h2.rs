@@ -3,7 +3,6 @@
 
 use std::{
     cell::RefCell,
-    future::poll_fn,
     io,
     pin::Pin,
     rc::Rc,
@@ -16,7 +15,7 @@ use flotilla_http::{
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::{net::body_io::BodyIo, runtime::clock::Timer};
+use crate::net::body_io::BodyIo;
 
 mod connection;
 mod websocket;
@@ -27,7 +26,7 @@ use connection::SharedState;
 /// One request on a multiplexed upstream connection.
 pub(crate) struct ClientStreamIo {
     state: Rc<RefCell<SharedState>>,
-    /// The slot of the stream in its connection; `None` until the request is sent.
+    /// Index of the stream in its HTTP/2 connection's stream table; `None` until the request is sent.
     slot: Option<usize>,
     /// Whether the stream is open for sending body or WebSocket data.
     is_sending: bool,
@@ -38,7 +37,8 @@ pub(crate) struct ClientStreamIo {
     websocket_accept: Option<String>,
     /// Whether the stream has become a WebSocket tunnel.
     is_tunnel: bool,
-    /// The connection offset that [`ClientStreamIo::poll_delivered`] waits for.
+    /// The byte offset in the connection's output that the endpoint must have read before
+    /// [`ClientStreamIo::poll_delivered`] is ready.
     end_offset: Option<u64>,
 }
 

@@ -14,7 +14,7 @@ pub fn hash(bytes: &[u8]) -> u64 {
     mix(bytes.iter().fold(0xCBF2_9CE4_8422_2325, fnv))
 }
 
-/// Derives a second, independent-looking 64 bits from the first (the finaliser of SplitMix64).
+/// Mixes 64 bits into another 64 bits that look independent of the input (the finaliser of SplitMix64).
 pub fn mix(random: u64) -> u64 {
     let z = random.wrapping_add(0x9E37_79B9_7F4A_7C15);
     let z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);

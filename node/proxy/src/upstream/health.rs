@@ -11,7 +11,8 @@ use super::weighted_index::scale;
 pub(super) struct Health {
     /// Whether the endpoint is available; `None` until the first result.
     available: Option<bool>,
-    /// Number of consecutive results that contradict `available`.
+    /// Number of consecutive health check results that contradict the current state in `available`: failures while up,
+    /// or passes while down.
     opposite_streak: u32,
     last_error: Option<String>,
 }

@@ -36,7 +36,7 @@ use crate::{
 const USER_AGENT: &str = "flotilla-check";
 /// How long a UDP check waits for an ICMP port unreachable: more than a round trip to a nearby data centre.
 const PORT_UNREACHABLE_WAIT: Duration = Duration::from_millis(250);
-/// How much of a UDP target's response is searched, in bytes.
+/// Maximum number of bytes of a UDP health check response that are searched for the expected content.
 const UDP_RESPONSE_BYTES_MAX: usize = 4_096;
 
 /// The parameters of one health check: the endpoint, and how to check it.

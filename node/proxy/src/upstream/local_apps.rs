@@ -45,7 +45,7 @@ impl RequestCounts {
     }
 }
 
-/// The data that this worker keeps for an app across generations.
+/// The state that one worker keeps for an app across generations.
 #[derive(Default)]
 struct LocalApp {
     metrics: Weak<AppMetrics>,

@@ -19,7 +19,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 /// The body of a response. Reading it drives the connection, and dropping it closes the connection.
 pub struct ResponseBody {
     body: Incoming,
-    /// `None` once the connection has ended. The rest of the body may still be buffered then.
+    /// The future that drives the HTTP connection; `None` once the connection has ended, when the rest of the body may
+    /// still be buffered.
     connection: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 

@@ -44,7 +44,8 @@ pub(crate) struct LocalPool {
 /// Limits on concurrent requests and sessions per endpoint of a pool; 0 = no limit.
 struct EndpointLimits {
     pool: Arc<PoolLimits>,
-    /// Concurrency at or above which other endpoints are preferred.
+    /// Soft limit: the number of concurrent requests and sessions at an endpoint at or above which other endpoints are
+    /// preferred.
     soft: usize,
     hard: usize,
 }
@@ -100,7 +101,8 @@ impl LocalPool {
         }
     }
 
-    /// Returns the current endpoints. A session keeps one view over all its attempts, so that its indexes stay valid.
+    /// Returns a snapshot of the pool's current endpoints. A session keeps one snapshot for all its connection
+    /// attempts, so that its endpoint indexes stay valid.
     pub(crate) fn view(&self, services: &Services) -> Rc<EndpointView> {
         let set = self.upstream.set().load();
         let mut view = self.view.borrow_mut();
@@ -133,7 +135,7 @@ impl LocalPool {
         if flotilla_http::head::is_host(host.as_bytes()) { host } else { "localhost" }
     }
 
-    /// Returns the property to hash, if the strategy hashes.
+    /// Returns the request attribute to hash, if the load balancing strategy is hash-based.
     pub(crate) fn hash_on(&self) -> Option<&HashOn> {
         self.wants_key.then_some(&self.config.balance.hash_on)
     }
@@ -218,7 +220,7 @@ pub(crate) struct RunningPool {
     pub(crate) config: Arc<PoolConfig>,
     pub(crate) transport: Option<Arc<UpstreamTransport>>,
     pub(crate) upstream: Arc<Upstream>,
-    /// Stops the tasks once the last generation has released the pool.
+    /// Stops the pool's DNS and health check tasks once the last generation has released the pool.
     pub(crate) _stop: DropGuard,
 }
 

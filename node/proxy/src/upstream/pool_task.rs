@@ -73,7 +73,7 @@ pub(super) struct PoolTask {
     /// second, concurrent check.
     checking: HashSet<Address>,
     random: RandomState,
-    /// The selection that workers currently pick from.
+    /// The subset of endpoints that was last published to the workers for load balancing.
     published: Option<Selection>,
     /// Weight overrides, which replace the configured weights.
     weights: Arc<Weights>,
@@ -101,7 +101,7 @@ struct Target {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct TargetAddress {
     address: Address,
-    /// Index of the host within the target.
+    /// Index of the host that this address belongs to, among the hosts that its target resolves to.
     host: u16,
     /// Priority of the SRV record. Only the lowest one with an endpoint that can serve is used.
     priority: u16,
@@ -112,13 +112,14 @@ struct TargetAddress {
 /// The preference of an address's IP family among the addresses of its host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum FamilyPreference {
-    /// The host has addresses of this family only.
+    /// The host has only IPv4 or only IPv6 addresses.
     SingleStack,
-    /// The host has addresses of both families, which share its traffic.
+    /// The host has both IPv4 and IPv6 addresses, and both families share its traffic.
     Equal,
-    /// The host has both families, and this one is preferred.
+    /// The host has both IPv4 and IPv6 addresses, and this address is of the preferred family.
     Preferred,
-    /// The host has both families, and this one is used only if no endpoint of the other is available.
+    /// The host has both IPv4 and IPv6 addresses, and this address is used only if no endpoint of the other family is
+    /// available.
     Fallback,
 }
 
@@ -142,7 +143,8 @@ struct EndpointState {
 }
 
 impl PoolTask {
-    /// Creates the task state and publishes the endpoints that need no DNS lookup or health check.
+    /// Creates the state of a pool's background task, and publishes the endpoints that need no DNS lookup or health
+    /// check.
     pub(super) fn new(
         upstream: Arc<Upstream>,
         PoolContext { app, pool, zone, workers }: PoolContext<'_>,
@@ -329,7 +331,7 @@ impl PoolTask {
         });
     }
 
-    /// Returns the check that is due now, if any.
+    /// Returns the next health check that is due now, if any.
     fn next_check(&mut self) -> Option<(Address, Probe)> {
         self.due.first().filter(|(at, _)| *at <= Instant::now())?;
         let (_, address) = self.due.pop_first()?;
@@ -501,7 +503,7 @@ impl PoolTask {
         next
     }
 
-    /// Publishes the current set and status. Returns whether either has changed.
+    /// Publishes the pool's current endpoint set and target status. Returns whether either has changed.
     fn publish(&mut self) -> bool {
         let (endpoints, selection) = self.select_endpoints();
         let Upstream { set: old_set, status: old_status, .. } = &*self.upstream;

@@ -92,7 +92,8 @@ pub(super) struct ResolvedAddress {
 /// The data of an SRV record (RFC 2782).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SrvData {
-    /// Priority of the host. Of the hosts that can be reached, the lowest priority is used.
+    /// Priority of the SRV record's host. Of the hosts that can be reached, those with the lowest priority value are
+    /// used.
     pub(super) priority: u16,
     pub(super) weight: u16,
     pub(super) port: u16,
@@ -108,13 +109,13 @@ impl From<IpAddr> for ResolvedAddress {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct NameState {
     pub(super) resolution: Resolution,
-    /// The addresses in the order of the answer. After a failure, they are the last good ones while those are younger
-    /// than `stale`.
+    /// The resolved addresses, in the order of the DNS answer. After a failed lookup, the last good addresses are kept
+    /// while they are younger than the configured `stale` limit.
     pub(super) addresses: Arc<[ResolvedAddress]>,
 }
 
 impl NameState {
-    /// Publishes this state. Subscribers are notified only if it has changed.
+    /// Publishes this DNS resolution state. Subscribers are notified only if it has changed.
     pub(super) fn publish(self, sender: &watch::Sender<NameState>) {
         sender.send_if_modified(|current| {
             let is_new = *current != self;
@@ -156,7 +157,7 @@ pub(super) fn select_addresses(
 /// A caching DNS resolver. Equal queries share one task.
 pub(crate) struct Resolver {
     shared: Arc<ResolverState>,
-    /// One task per query; dropping the resolver aborts them.
+    /// One background task per DNS query; dropping the resolver aborts them.
     tasks: Mutex<JoinSet<()>>,
 }
 

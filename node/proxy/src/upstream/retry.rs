@@ -77,12 +77,13 @@ pub(crate) fn backoff(config: &RetryConfig, attempts: u32, random: u64) -> Durat
 /// (Finagle's `RetryBudget`, linkerd's `retryBudget`).
 #[derive(Debug, Default)]
 pub(crate) struct RetryBudget {
-    /// One (second, requests, retries) bucket for each second of the window.
+    /// One (second, requests, retries) bucket for each second of the retry budget's sliding window.
     buckets: [Cell<(u64, u32, u32)>; WINDOW_SECONDS],
 }
 
 const WINDOW_SECONDS: usize = 10;
-/// Retries in the window that are always allowed, because an app with little traffic could never retry otherwise.
+/// Minimum number of retries that the retry budget always allows per time window, because an app with little traffic
+/// could never retry otherwise.
 const MIN_RETRIES_PER_WINDOW: u64 = 10;
 
 impl RetryBudget {
@@ -112,7 +113,8 @@ impl RetryBudget {
         is_allowed
     }
 
-    /// Returns the bucket of the current second, after resetting it if it held an older second.
+    /// Returns the retry budget's counters for the current second, after resetting them if they still held an older
+    /// second.
     fn bucket(&self, now_millis: u64) -> &Cell<(u64, u32, u32)> {
         let second = now_millis / 1000;
         let cell =
@@ -154,7 +156,7 @@ mod tests {
             (Status(429), RetryReason::Status(429), true, false),
             (Status(429), RetryReason::Status(503), false, false),
         ] {
-            let config = RetryConfig { attempts: 3, on: vec![on.clone()], ..RetryConfig::default() };
+            let config = RetryConfig { attempts: 3, on: vec![on], ..RetryConfig::default() };
             let what = format!("{on:?} {reason:?}");
             assert_eq!(may_retry(&config, reason, GET), get, "{what} GET");
             assert_eq!(may_retry(&config, reason, POST), post, "{what} POST");

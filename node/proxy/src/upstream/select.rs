@@ -3,7 +3,7 @@
 //! Health, backups, zones, slow start and panic mode are combined here and nowhere else; the load balancing strategies
 //! receive only the result.
 
-/// The state of one endpoint, as input to the selection.
+/// The state of one endpoint, used to decide which endpoints of a pool may receive traffic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Candidate {
     pub(super) weight: u32,
@@ -23,13 +23,13 @@ pub(super) struct Candidate {
 /// The `slow_start_tenths` of an endpoint that is not in slow start.
 pub(super) const FULL_WEIGHT_TENTHS: u32 = 10;
 
-/// The endpoints that may be chosen.
+/// The endpoints of a pool that the load balancer may choose from.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Selection {
     /// Indexes of the endpoints that may be chosen, ascending, with their effective weights. The weights can only be
     /// compared with each other.
     pub(super) chosen: Vec<(u32, u32)>,
-    /// Indexes of endpoints to use once all chosen ones were tried.
+    /// Indexes of fallback endpoints, which retries use once all regular endpoints have been tried.
     pub(super) reserve: Vec<u32>,
     /// Whether the pool is in panic mode: too few endpoints are healthy, so all are chosen regardless of health.
     pub(super) is_panic: bool,

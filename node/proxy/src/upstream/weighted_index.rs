@@ -4,16 +4,17 @@
 //! The index is built once when a set is published; workers only read it. An entry is a position in
 //! `EndpointSet::available`, not an index of an endpoint.
 
-/// Divides `0..total_weight` into one span per entry, as long as the entry's weight.
+/// An index for weighted random selection. It divides `0..total_weight` into one range per entry, whose length is the
+/// entry's weight.
 #[derive(Debug, Default)]
 pub(super) struct WeightedIndex {
-    /// The end of each entry's span, ascending. The last one is the total weight.
+    /// Cumulative weights of the entries, ascending. The last one is the total weight.
     cumulative_weights: Vec<u64>,
     is_uniform: bool,
 }
 
 impl WeightedIndex {
-    /// Builds the index. All weights must be at least 1.
+    /// Builds the cumulative weight index for weighted random selection. All weights must be at least 1.
     pub(super) fn new(weights: impl Iterator<Item = u32>) -> Self {
         let mut end = 0;
         let accumulate = |weight| {
@@ -31,12 +32,12 @@ impl WeightedIndex {
         self.cumulative_weights.last().copied().unwrap_or(0)
     }
 
-    /// Returns the entry whose span contains `point`, which must be less than `total_weight()`.
+    /// Returns the entry whose cumulative weight range contains `point`, which must be less than `total_weight()`.
     pub(super) fn entry_at(&self, point: u64) -> usize {
         self.cumulative_weights.partition_point(|&end| end <= point)
     }
 
-    /// Returns the start and the length of an entry's span. The length is the entry's weight.
+    /// Returns the start and the length of an entry's cumulative weight range. The length is the entry's weight.
     pub(super) fn span(&self, entry: usize) -> (u64, u64) {
         let start = if entry == 0 { 0 } else { self.cumulative_weights[entry - 1] };
         (start, self.cumulative_weights[entry] - start)

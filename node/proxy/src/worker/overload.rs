@@ -17,8 +17,8 @@ use flotilla_http::window_budget::WindowBudget;
 
 /// Interval between memory samples. A sample takes about ten microseconds.
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
-/// Percentages of the budget at which new connections are rejected, and below which they are accepted again. The gap
-/// provides hysteresis; without it, every second connection would be rejected.
+/// Percentages of the memory budget at which new connections are rejected, and below which they are accepted again. The
+/// gap provides hysteresis; without it, every second connection would be rejected.
 const HIGH_WATERMARK_PERCENT: u64 = 95;
 const LOW_WATERMARK_PERCENT: u64 = 90;
 
@@ -32,7 +32,8 @@ pub(crate) struct Overload {
 }
 
 impl Overload {
-    /// Creates the state for a budget in bytes; 0 = no limit, `None` = the memory limit of this process.
+    /// Creates the overload state for a memory budget in bytes; 0 = no limit, `None` = the memory limit of this
+    /// process.
     pub(crate) fn new(budget: Option<u64>) -> Overload {
         let budget = budget.or_else(memory_limit).filter(|budget| *budget > 0);
         Overload { is_shedding: AtomicBool::new(false), budget, windows: WindowBudget::new(budget) }
@@ -59,7 +60,7 @@ impl Overload {
     }
 }
 
-/// Whether to reject new connections, with hysteresis on the previous state. Pure.
+/// Whether memory usage requires rejecting new connections, with hysteresis on the previous state.
 fn should_shed(was_shedding: bool, used: u64, budget: u64) -> bool {
     let percent = if was_shedding { LOW_WATERMARK_PERCENT } else { HIGH_WATERMARK_PERCENT };
     u128::from(used) * 100 >= u128::from(budget) * u128::from(percent)
@@ -82,14 +83,13 @@ fn memory_limit() -> Option<u64> {
     Some(limits.fold(machine, u64::min))
 }
 
-/// Reads `Name:   123 kB` and returns bytes (proc(5)). Pure.
+/// Parses a `Name:   123 kB` line of a `/proc` file and returns the value in bytes (proc(5)).
 fn parse_kb_field(text: &str, name: &str) -> Option<u64> {
     let value = text.lines().find_map(|line| line.strip_prefix(name))?;
     value.trim().strip_suffix(" kB")?.parse::<u64>().ok()?.checked_mul(1024)
 }
 
 /// Returns the files with the memory limits of a process's control groups, from its own to the outermost (cgroups(7)).
-/// Pure.
 fn cgroup_limit_files(groups: &str) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for line in groups.lines() {

@@ -34,11 +34,11 @@ pub(crate) struct Preconnector {
     tasks: RefCell<JoinSet<()>>,
 }
 
-/// A pool, with the endpoints of its last published set.
+/// A pool whose upstream connections are opened in advance, with its most recently published endpoints.
 struct PreconnectPool {
     running: Weak<RunningPool>,
     set: Arc<EndpointSet>,
-    /// The endpoints that may be chosen.
+    /// The pool's endpoints that are available for load balancing, to which connections are opened in advance.
     endpoints: Vec<Rc<LocalEndpoint>>,
 }
 
@@ -47,7 +47,7 @@ impl Preconnector {
         self.pools.borrow_mut().push(PreconnectPool { running, set: Arc::default(), endpoints: Vec::new() });
     }
 
-    /// Starts a preconnect for each connection that an endpoint lacks.
+    /// Opens upstream connections in advance for each endpoint that has fewer idle connections than configured.
     pub(crate) fn replenish(&self, worker: &Rc<Worker>) {
         let mut tasks = self.tasks.borrow_mut();
         while tasks.try_join_next().is_some() {}
@@ -66,7 +66,8 @@ impl Preconnector {
 }
 
 impl PreconnectPool {
-    /// Updates the endpoints. Returns false if the pool has stopped.
+    /// Updates the list of endpoints to preconnect to from the pool's current endpoint set. Returns false if the pool
+    /// has stopped.
     fn refresh(&mut self, worker: &Worker) -> bool {
         let Some(running) = self.running.upgrade() else { return false };
         let set = running.upstream.set().load_full();

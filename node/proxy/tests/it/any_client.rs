@@ -39,7 +39,8 @@ pub(crate) struct Site {
 }
 
 impl Site {
-    /// Uses one worker, so that all clients share its connection pools, and round-robin balancing.
+    /// Starts a test proxy for `targets` with round-robin balancing and one worker, so that all clients share its
+    /// connection pools.
     pub(crate) async fn new(targets: &[SocketAddr], change: impl FnOnce(&mut AppConfig)) -> Site {
         let ca = TestCa::new();
         ca.issue("web", &["web.test"]);
@@ -81,7 +82,7 @@ impl Site {
     }
 }
 
-/// One connection. Dropping it closes it.
+/// A test client with one connection to the proxy. Dropping the client closes the connection.
 pub(crate) struct Client {
     sender: Sender,
     tasks: Mutex<JoinSet<()>>,

@@ -85,7 +85,7 @@ fn site(name: &str, listen: SocketAddr, origin: &Origin, tls: TlsConfig) -> AppC
     app
 }
 
-/// Returns the status and the body; `None` if the connection fails.
+/// Sends a request over the TLS connection and returns the response status and body; `None` if the connection fails.
 async fn request(stream: &mut TlsStream<TcpStream>, host: &str, headers: &str) -> Option<(u16, String)> {
     stream.write_all(format!("GET / HTTP/1.1\r\nhost: {host}\r\n{headers}\r\n").as_bytes()).await.ok()?;
     let mut head = Vec::new();

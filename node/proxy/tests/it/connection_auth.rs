@@ -27,7 +27,8 @@ const NEGOTIATE: &str = "TlRMTVNTUAAB";
 const CHALLENGE: &str = "TlRMTVNTUAAC";
 const AUTHENTICATE: &str = "TlRMTVNTUAAD";
 
-/// The NTLM state of one target connection. The final token consists of the challenge's number, a dot, and the user.
+/// The NTLM authentication state of one connection to the test target. The client's final token consists of the
+/// challenge's number, a dot, and the user name.
 struct Login {
     number: usize,
     is_challenged: bool,
@@ -40,7 +41,8 @@ impl Login {
         Login { number: CONNECTIONS.fetch_add(1, SeqCst), is_challenged: false, user: None }
     }
 
-    /// Returns the user, or the challenge.
+    /// Processes a request's NTLM credentials, and returns the authenticated user, or else the challenge to send to the
+    /// client.
     fn authenticate(&mut self, credentials: Option<&str>) -> Result<String, String> {
         let token = credentials.and_then(|value| value.split_whitespace().nth(1)).unwrap_or_default();
         let was_challenged = std::mem::replace(&mut self.is_challenged, token == NEGOTIATE);
@@ -105,7 +107,7 @@ async fn target() -> (Origin, Arc<Counts>) {
     (origin, counts)
 }
 
-/// The token that replies to a challenge.
+/// Returns the NTLM token with which `user` responds to a server's challenge.
 fn reply(challenge: &Response, user: &str) -> String {
     let header =
         ["www-authenticate", "proxy-authenticate"].iter().find_map(|name| challenge.headers.get(*name));

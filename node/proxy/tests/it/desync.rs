@@ -38,9 +38,9 @@ enum OriginBehavior {
     TruncatedHead,
     TruncatedBody,
     TruncatedChunk,
-    /// Responds without reading the request body, and closes.
+    /// The origin responds without reading the request body, and closes the connection.
     EarlyResponse,
-    /// Sends a second, unsolicited response.
+    /// The origin sends a second, unsolicited response after the first.
     ExtraResponse,
 }
 
@@ -63,7 +63,7 @@ const BEHAVIORS: [OriginBehavior; 13] = [
 struct Random(u64);
 
 impl Random {
-    /// xorshift64* (Marsaglia 2003).
+    /// Returns a pseudo-random number below `n`, generated with xorshift64* (Marsaglia 2003).
     fn below(&mut self, n: u64) -> u64 {
         self.0 ^= self.0 >> 12;
         self.0 ^= self.0 << 25;

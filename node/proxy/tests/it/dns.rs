@@ -55,7 +55,7 @@ impl DnsFixture {
         fixture
     }
 
-    /// Gives `web.test` these addresses, and waits until they are the endpoints.
+    /// Sets the DNS records of `web.test` to these addresses, and waits until the proxy uses them as its endpoints.
     async fn set_addresses(&self, addresses: &str) {
         self.dns_server.set("web.test", addresses);
         let wanted: Vec<&str> = addresses.split(' ').collect();

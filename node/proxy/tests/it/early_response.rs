@@ -43,7 +43,7 @@ impl Upload {
         Upload { raw, windows, body: Vec::new(), has_head: false, is_complete: false, reset: None }
     }
 
-    /// Handles one frame, and returns its type.
+    /// Reads and processes one HTTP/2 frame from the proxy, and returns its type.
     async fn receive(&mut self) -> u8 {
         let (kind, flags, stream, payload) = self.raw.read_frame().await.expect("an open connection");
         let number = || u32::from_be_bytes(payload[..].try_into().unwrap());
@@ -176,7 +176,8 @@ async fn curl_reports_an_early_error_from_the_target_and_from_the_proxy() {
     }
 }
 
-/// The client receives the response before it starts the upload, and closes its socket after the last byte.
+/// Tests an upload in which the client receives the response before it sends the request body, and closes its socket
+/// after the last byte.
 async fn check_close_after_upload(network: Network, length: usize, has_content_length: bool) {
     let (report, mut reports) = mpsc::channel(1);
     let origin = Origin::new(move |mut stream| {

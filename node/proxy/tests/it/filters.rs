@@ -34,28 +34,28 @@ const COMMON: &str = r#"
     (func (export "malloc") (param i32) (result i32) i32.const 4096)
 "#;
 
-/// Adds a header to requests and responses.
+/// A test Wasm filter that adds a header to requests and responses.
 const ADD_HEADER: &str = r#"
     (func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32)
         (call $add (i32.const 0) (i32.const 0) (i32.const 6) (i32.const 32) (i32.const 7)))
     (func (export "proxy_on_response_headers") (param i32 i32 i32) (result i32)
         (call $add (i32.const 2) (i32.const 0) (i32.const 6) (i32.const 32) (i32.const 7)))"#;
 
-/// Changes the method of every request to PUT, and traps if that fails.
+/// A test Wasm filter that changes the method of every request to PUT, and traps if that fails.
 const SET_METHOD_PUT: &str = r#"
     (data (i32.const 80) ":method") (data (i32.const 96) "PUT")
     (func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32)
         (if (call $replace (i32.const 0) (i32.const 80) (i32.const 7) (i32.const 96) (i32.const 3)) (then unreachable))
         i32.const 0)"#;
 
-/// Traps if a request has the header `x-word`.
+/// A test Wasm filter that traps if a request has the header `x-word`.
 const TRAP_ON_HEADER: &str = r#"
     (func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32)
         (if (i32.eqz (call $get (i32.const 0) (i32.const 0) (i32.const 6) (i32.const 64) (i32.const 68)))
             (then unreachable))
         i32.const 0)"#;
 
-/// Buffers each body until it is complete, and replaces it with `changed`.
+/// A test Wasm filter that buffers each body until it is complete, and replaces it with `changed`.
 const REPLACE_BODY: &str = r#"
     (func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32)
         (call $remove (i32.const 0) (i32.const 16) (i32.const 14)))
@@ -212,7 +212,7 @@ fn set_header_callback(side: &str, name: &str, value: &str) -> String {
     )
 }
 
-/// The body callbacks of [`REPLACE_BODY`].
+/// Returns the source of the request and response body callbacks of the test Wasm filter [`REPLACE_BODY`].
 fn body_callbacks() -> &'static str {
     &REPLACE_BODY[REPLACE_BODY.find("(func $body").unwrap()..]
 }

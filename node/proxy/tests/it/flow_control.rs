@@ -26,7 +26,7 @@ use crate::{
 
 /// More bytes than can be in flight with the initial window of 64 KiB.
 const GROWN_WINDOW_BYTES: usize = 128 << 10;
-/// The window of the test's own peers, which never limits a transfer.
+/// The flow-control window of the test's clients and targets, large enough never to limit a transfer.
 const PEER_WINDOW: u32 = 32 << 20;
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -138,7 +138,8 @@ async fn http1_target() -> Origin {
     .await
 }
 
-/// Responds like [`respond`], in HTTP/2.
+/// Starts an HTTP/2 target that, like [`respond`], reads each request body and responds with the number of bytes given
+/// in the path.
 async fn http2_target() -> Origin {
     Origin::new(|stream| {
         Box::pin(async move {
@@ -208,7 +209,8 @@ async fn the_window_of_a_distant_target_grows_and_a_client_that_stops_reading_bl
     assert_eq!(target.accepted(), 1);
 }
 
-/// The target waits until all uploads have started, and then reads one completely before it reads the others.
+/// Tests concurrent uploads to a target that waits until all have started, and then reads one completely before it
+/// reads the others.
 async fn check_unread_uploads(version: Version, network: Network, uploads: usize, bytes: usize) {
     let (started, last_done) = (Arc::new(Barrier::new(uploads)), Arc::new(Barrier::new(uploads)));
     let target = Origin::new(move |mut stream| {
@@ -230,7 +232,7 @@ async fn check_unread_uploads(version: Version, network: Network, uploads: usize
     join_all((0..uploads).map(|_| client.transfer(bytes, 1))).await;
 }
 
-/// The proxy forwards one upload at a time, and does not read the others meanwhile.
+/// Tests concurrent uploads when the proxy forwards only one at a time, and does not read the queued ones meanwhile.
 async fn check_queued_uploads(version: Version, network: Network, uploads: usize, bytes: usize) {
     let target = http1_target().await;
     let server = Server::new(proxy(), target.address, |app| {
@@ -259,7 +261,7 @@ async fn uploads_that_a_target_does_not_read_do_not_block_the_one_that_it_reads(
     }
 }
 
-/// The target responds completely before it reads the upload.
+/// Tests an upload to a target that sends its complete response before it reads the request body.
 async fn check_early_success(version: Version, target_version: Version, network: Network) {
     const BYTES: usize = 1 << 20;
     let (report, mut received) = tokio::sync::mpsc::channel(1);
@@ -300,8 +302,8 @@ async fn an_upload_continues_after_an_early_success() {
     .await;
 }
 
-/// Prints the tables of docs/benchmarks.md: the first transfer on a connection, and in brackets the second. With
-/// `LINK_HOST` it measures over [`Network::External`].
+/// Benchmarks 8 MB transfers at a round-trip time of 100 ms, and prints the tables of docs/benchmarks.md: the first
+/// transfer on a connection, and in brackets the second. With `LINK_HOST` set, it measures over [`Network::External`].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "a measurement"]
 #[allow(clippy::print_stdout, reason = "the figures are its result")]

@@ -62,7 +62,7 @@ pub(crate) fn post_header_block(path: &str, more: &[(&str, &str)]) -> Vec<u8> {
 pub(crate) enum Outcome {
     /// GOAWAY with this error code; 0 if the connection was closed without GOAWAY.
     Connection(u32),
-    /// RST_STREAM with this code.
+    /// The peer reset the stream: RST_STREAM with this error code.
     Stream(u32),
     Status(u16),
     /// The connection is still open: a PING ACK arrived before any other outcome.

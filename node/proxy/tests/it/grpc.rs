@@ -65,7 +65,7 @@ impl NamedService for TestService {
     const NAME: &'static str = "test.Talk";
 }
 
-/// Counts a call as cancelled if it is dropped before it completes.
+/// A guard that counts a gRPC call as cancelled if it is dropped before the call completes.
 struct CancelGuard(Arc<AtomicUsize>, bool);
 
 impl CancelGuard {

@@ -645,7 +645,7 @@ async fn the_upstream_ca_file_is_reloaded_when_it_changes() {
     wait_for_status(200).await;
 }
 
-/// Browsers percent-encode `<`, `>` and `"`, but older clients do not.
+/// Checks that `<`, `>` and `"` are accepted in a query string. Browsers percent-encode them, but older clients do not.
 #[tokio::test]
 async fn a_query_with_quotes_and_brackets_is_accepted_in_http1_and_http2() {
     let origin = echo_head_origin().await;

@@ -162,7 +162,8 @@ async fn a_request_that_an_endpoint_has_started_to_process_is_retried_only_if_it
     }
 }
 
-/// nginx and other servers send GOAWAY after a number of requests, and ignore those that are already in flight.
+/// Checks that a request ignored because of a GOAWAY is retried with its body on a new connection. nginx and other
+/// servers send GOAWAY after a number of requests, and ignore those that are already in flight.
 #[tokio::test]
 async fn a_request_excluded_by_goaway_is_retried_with_its_body_on_a_new_connection() {
     let body = "body ".repeat(5_000);
@@ -320,7 +321,8 @@ async fn clients_that_do_not_read_block_no_other_client() {
     }
 }
 
-/// By default, the connection window is as small as a stream window.
+/// Checks that an upload that the endpoint does not read blocks no other upload, although by default the HTTP/2
+/// connection window is as small as a stream window.
 #[tokio::test]
 async fn an_upload_that_an_endpoint_does_not_read_blocks_no_other_upload() {
     let origin = Origin::new(|stream| {
@@ -821,7 +823,7 @@ async fn serve_http2_only(
     }
 }
 
-/// From RFC 6455 §1.3.
+/// An HTTP/1.1 WebSocket handshake request, with the sample key from RFC 6455 §1.3.
 const WEBSOCKET: &str = "GET /chat HTTP/1.1\r\nhost: a\r\nconnection: upgrade\r\nupgrade: websocket\r\n\
                          sec-websocket-version: 13\r\nsec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
 
@@ -886,7 +888,8 @@ async fn a_websocket_reaches_an_http2_only_endpoint() {
     }
 }
 
-/// The target half-closes immediately and reads late. The client sends its data and disconnects during a shutdown.
+/// Checks that a proxy shutdown waits for a target that half-closes immediately and reads late, after the client has
+/// sent its data and disconnected.
 async fn check_shutdown_waits_for_target(request: &str, expected_status: u16) {
     const DATA_BYTES: usize = 50_000;
     let (sender, mut accepted) = tokio::sync::mpsc::channel(1);

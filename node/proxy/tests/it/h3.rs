@@ -600,7 +600,8 @@ async fn limits_and_access_rules_of_an_app_apply_to_http3() {
 #[tokio::test]
 async fn chromium_loads_a_page_and_gets_an_early_413() {
     let Some(chromium) = program("chromium") else { return };
-    /// Shows the protocol of the page, the response to a request with large cookies, and the status of a large upload.
+    /// An HTML test page whose script shows the HTTP version it was loaded with, the response to a request with large
+    /// cookies, and the status of a large upload.
     const PAGE: &str = "<body><script>(async () => {
         for (const name of 'abcd') document.cookie = name + '=' + 'x'.repeat(3000);
         let more = await (await fetch('/more')).text();

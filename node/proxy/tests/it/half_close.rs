@@ -23,7 +23,7 @@ use crate::{
 };
 
 const GET: &str = "GET / HTTP/1.1\r\nhost: a\r\n\r\n";
-/// How long to wait for the proxy to notice a close, which it does not report.
+/// How long a test waits for the proxy to notice a closed connection, because the proxy gives no signal when it has.
 const SETTLE_TIME: Duration = Duration::from_millis(50);
 
 async fn start_proxy_with(

@@ -290,7 +290,7 @@ async fn verifying_origin() -> Origin {
     .await
 }
 
-/// Consecutive 32-bit counters, so that lost or reordered bytes are detected.
+/// Returns the bytes of consecutive 32-bit counters as a test payload, so that lost or reordered bytes are detected.
 fn counter_bytes() -> impl Iterator<Item = u8> {
     (0_u32..).flat_map(u32::to_le_bytes)
 }
@@ -530,7 +530,7 @@ async fn a_slow_request_head_and_an_idle_connection_time_out() {
     assert!(start.elapsed() >= Duration::from_millis(200));
 }
 
-/// Longer than the idle time after which a connection is parked.
+/// A test pause longer than the idle time after which the proxy parks a keep-alive connection to save memory.
 const IDLE: Duration = Duration::from_millis(2_300);
 
 #[tokio::test]

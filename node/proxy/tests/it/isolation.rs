@@ -35,10 +35,11 @@ use crate::{frames::*, h3::with_http3, support::*, tls_support::TestCa};
 const APPS: [&str; 2] = ["alpha", "bravo"];
 /// How many requests each client sends.
 const REQUESTS: usize = 100;
-/// How many digits follow the name of the app in a marker.
+/// Number of digits that follow the app name in a marker, the string that identifies one test request.
 const DIGITS: usize = 4;
 
-/// Checks that `output` contains nothing from the other app, and at most one marker. Returns that marker.
+/// Checks that `output` contains nothing from the other app, and at most one request marker (the app name followed by
+/// digits). Returns that marker.
 fn only_marker(app: &str, what: &str, output: &[u8]) -> Option<String> {
     let text = String::from_utf8_lossy(output);
     for other in APPS.into_iter().filter(|other| *other != app) {
@@ -197,7 +198,7 @@ async fn http1_target(mut stream: TcpStream, received: Received) {
     }
 }
 
-/// Like [`http1_target`], but for HTTP/2.
+/// An HTTP/2 target that, like [`http1_target`], echoes requests and misbehaves as their paths specify.
 async fn http2_target(stream: TcpStream, received: Received) {
     let Ok(mut connection) = h2::server::handshake(stream).await else { return };
     let mut streams = JoinSet::new();
@@ -290,7 +291,8 @@ impl App {
     }
 }
 
-/// Checks a record as `flotilla tap` and the trace exporter receive it. Returns whether it belongs to the last request.
+/// Checks that an access log record, as `flotilla tap` and the trace exporter receive it, contains no data from another
+/// app or request. Returns whether it belongs to the last request.
 fn check_record(record: &Record<'_>) -> bool {
     let texts = [record.method(), record.host(), record.path(), record.request_id(), record.trace_id()];
     let texts: Vec<&[u8]> = texts.into_iter().chain(record.headers().map(|(_, value)| value)).collect();

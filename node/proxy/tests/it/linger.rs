@@ -21,7 +21,8 @@ use crate::{
 /// Size of a download. It fits into the proxy's send buffer, so it is fully written long before the client reads it.
 const SIZE: usize = 1 << 20;
 const BYTES_PER_SECOND: u64 = 400_000;
-/// A client's pause, longer than the proxy ever waits for a client that has received everything.
+/// How long a test client pauses reading: longer than the proxy ever waits before closing the connection of a client
+/// that has received everything.
 const PAUSE: Duration = Duration::from_secs(3);
 const DRAIN: Duration = Duration::from_secs(60);
 
@@ -194,7 +195,8 @@ async fn check_http3(cause: Cause, network: Network) {
     timeout(TIMEOUT, shutdown.join_all()).await.expect("the shutdown ends with the connection");
 }
 
-/// A client requests a download in HTTP/1.1, which begins during a shutdown, and pauses. Then it sends `late`.
+/// Checks that a proxy shutdown waits for an HTTP/1.1 download that begins during the shutdown. The client pauses, and
+/// then sends the extra bytes in `late`.
 async fn check_shutdown_waits(protocol: Protocol, headers: &'static str, late: &'static str) {
     let (release, released) = tokio::sync::watch::channel(false);
     let origin = Origin::new(move |mut stream| {
@@ -236,7 +238,8 @@ async fn a_shutdown_waits_until_http1_and_tcp_clients_have_their_data() {
     );
 }
 
-/// The target sends a download through a tunnel and closes, during a shutdown. The client keeps sending as it reads.
+/// Tests a download through a tunnel during a proxy shutdown: the target sends its data and closes, while the client
+/// keeps sending as it reads.
 async fn check_tunnel(protocol: Protocol, network: Network) {
     let origin = Origin::new(|mut stream| {
         Box::pin(async move {

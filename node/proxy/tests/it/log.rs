@@ -183,7 +183,7 @@ async fn a_tunnel_is_logged_once_with_all_its_bytes() {
     assert_eq!((numbers, line["end"].as_str()), ([Some(101), Some(4), Some(4)], Some("done")), "{line}");
 }
 
-/// logrotate renames the file and may signal the program. The proxy needs no signal.
+/// Checks that the proxy reopens its log file after a rename, as by logrotate, without needing a signal.
 #[tokio::test]
 async fn a_log_file_is_reopened_after_a_rename() {
     let (directory, origin) = (TempDir::new().unwrap(), Origin::http("hello").await);

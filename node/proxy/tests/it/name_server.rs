@@ -40,7 +40,7 @@ enum Reply {
     SilentV6(Vec<IpAddr>),
     /// Addresses of a name whose AAAA queries fail with SERVFAIL.
     FailingV6(Vec<IpAddr>),
-    /// No query gets a response.
+    /// The test DNS server responds to no query for the name.
     Silence,
     /// An empty response from a server that is not authoritative for the name and offers no recursion.
     Lame,

@@ -37,17 +37,18 @@ pub(crate) enum Network {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Shape {
     pub(crate) rtt: Duration,
-    /// The bandwidth of each direction.
+    /// The bandwidth of the simulated link in each direction, in bytes per second.
     pub(crate) bytes_per_second: u32,
 }
 
-/// 100 Mbit/s with a round-trip time of 100 ms.
+/// A simulated wide-area network: 100 Mbit/s with a round-trip time of 100 ms.
 pub(crate) const WAN: Network =
     Network::Link(Shape { rtt: Duration::from_millis(100), bytes_per_second: 12_500_000 });
 
 /// The size of one read from a TCP sender, and of the socket buffer that it is read from.
 const SEGMENT_BYTES: usize = 64 << 10;
-/// How far a TCP sender may be ahead of the bandwidth. Timers are too coarse to pace each segment.
+/// How far a TCP sender may get ahead of the simulated link's bandwidth limit, as a duration. Timers are too coarse to
+/// pace each segment.
 const BURST: Duration = Duration::from_millis(5);
 const QUEUE_PACKETS: usize = 1 << 16;
 
@@ -61,7 +62,8 @@ pub(crate) struct Link {
     pub(crate) address: SocketAddr,
     pub(crate) to_server: Arc<InFlight>,
     pub(crate) to_client: Arc<InFlight>,
-    /// The relay runs on its own thread, so that a busy test does not stall it.
+    /// The runtime of the relay that simulates the network link. It has its own thread, so that a busy test does not
+    /// stall it.
     runtime: Option<Runtime>,
 }
 
@@ -113,7 +115,7 @@ impl Network {
         }
     }
 
-    /// Opens a link for any number of TCP connections, each with the full bandwidth.
+    /// Opens a simulated network link to `server` for any number of TCP connections, each with the full bandwidth.
     pub(crate) fn tcp(self, server: SocketAddr) -> Link {
         let Network::Link(shape) = self else { return self.without_relay(server) };
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -151,7 +153,7 @@ impl Network {
         link
     }
 
-    /// Opens a link for the datagrams of one client.
+    /// Opens a simulated network link to `server` for the UDP datagrams of one client.
     pub(crate) fn udp(self, server: SocketAddr) -> Link {
         let Network::Link(shape) = self else { return self.without_relay(server) };
         let [front, back] = [(); 2].map(|()| std::net::UdpSocket::bind("127.0.0.1:0").unwrap());

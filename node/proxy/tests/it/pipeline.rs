@@ -20,8 +20,8 @@ use crate::{
     tls_support::TestCa,
 };
 
-/// Responds with 403 to paths that begin with `/adm`. Otherwise it replaces `x-user`, and copies the path to `x-seen`.
-/// Adds `x-user` to every response.
+/// A test Wasm filter that responds with 403 to paths that begin with `/adm`. Otherwise it replaces the `x-user`
+/// header, and copies the path to `x-seen`. It adds `x-user` to every response.
 const AUTH_FILTER: &str = r#"(module
     (import "env" "proxy_get_header_map_value" (func $get (param i32 i32 i32 i32 i32) (result i32)))
     (import "env" "proxy_replace_header_map_value" (func $replace (param i32 i32 i32 i32 i32) (result i32)))
@@ -44,7 +44,7 @@ const AUTH_FILTER: &str = r#"(module
         (drop (call $add (i32.const 2) (i32.const 80) (i32.const 6) (i32.const 112) (i32.const 3)))
         i32.const 0))"#;
 
-/// Overwrites the first three bytes of every response body.
+/// A test Wasm filter that overwrites the first three bytes of every response body.
 const BODY_FILTER: &str = r#"(module
     (import "env" "proxy_set_buffer_bytes" (func $set (param i32 i32 i32 i32 i32) (result i32)))
     (memory (export "memory") 1)

@@ -166,7 +166,7 @@ async fn resets_and_timeouts_are_retried_only_if_configured() {
     for (failure, on) in [(0, RetryOn::Reset), (1, RetryOn::Timeout)] {
         let (bad, good) = (Arc::new(AtomicUsize::new(failure)), Arc::new(AtomicUsize::new(200)));
         let ((one, _), (other, _)) = (origin(&bad, "one").await, origin(&good, "other").await);
-        for (on, expected) in [(on.clone(), true), (RetryOn::Connect, false)] {
+        for (on, expected) in [(on, true), (RetryOn::Connect, false)] {
             let case = format!("{failure} {on:?}");
             let (_proxy, mut client) = serve_and_connect(&[&one, &other], |app| {
                 app.retry = retry(&[on], |retry| {

@@ -19,7 +19,7 @@ use flotilla_proxy::{
 
 use crate::{peers::program, support::*};
 
-/// Environment variable that is set for the child process inside the namespaces.
+/// Environment variable that tells the test it is running as the child process, inside its own Linux namespaces.
 const IN_NAMESPACE: &str = "FLOTILLA_TEST_INSIDE";
 
 const NAMES: &[&str] = &[

@@ -12,7 +12,8 @@ use flotilla_proxy::{
 
 use crate::support::*;
 
-/// An app that sets `reference` in requests and responses, and responds with it to requests that carry it.
+/// Returns an app that sets the secret `reference` as a header value in requests and responses, and that responds with
+/// the secret to requests that carry it.
 fn app_with(reference: &str, targets: &[SocketAddr]) -> (AppConfig, SocketAddr) {
     let header = |name: &str| vec![(name.to_owned(), reference.to_owned())];
     let route = |name| RouteConfig::hosts(name, Vec::<String>::new(), "default");

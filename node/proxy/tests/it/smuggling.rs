@@ -168,8 +168,8 @@ async fn read_chunked_body(stream: &mut TcpStream) -> Option<Vec<u8>> {
     }
 }
 
-/// The classes have their usual names from the request smuggling literature. In CL.TE, for example, the front end uses
-/// Content-Length and the back end uses Transfer-Encoding.
+/// Checks that the origin receives at most one request for each class of request smuggling attack, named as in the
+/// literature. In CL.TE, for example, the front end uses Content-Length and the back end uses Transfer-Encoding.
 #[tokio::test]
 async fn the_origin_receives_at_most_one_request_for_each_smuggling_class() {
     const EVIL: &str = "GET /evil HTTP/1.1\r\nHost: a\r\n\r\n";

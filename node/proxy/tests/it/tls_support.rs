@@ -155,7 +155,7 @@ impl Client {
         self
     }
 
-    /// Connections made with the same connector resume each other's sessions.
+    /// Builds a TLS connector. Connections made with the same connector can resume each other's TLS sessions.
     pub(crate) fn connector(self) -> TlsConnector {
         Arc::new(self.config()).into()
     }

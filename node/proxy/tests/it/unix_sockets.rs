@@ -79,7 +79,8 @@ impl UnixOrigin {
         })
     }
 
-    /// Like [`Self::http`], but over TLS.
+    /// An origin that, like [`Self::http`], responds to each request with the request itself followed by `body`, but
+    /// over TLS.
     fn https(path: &Path, acceptor: TlsAcceptor, body: Vec<u8>) -> UnixOrigin {
         Self::new(path, move |stream| {
             let (acceptor, body) = (acceptor.clone(), body.clone());

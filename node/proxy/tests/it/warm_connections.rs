@@ -26,7 +26,7 @@ use crate::{support::*, tls_support::TestCa};
 struct CountingOrigin {
     origin: Origin,
     open: Arc<AtomicUsize>,
-    /// Requests for `/wait` block until this is true.
+    /// Controls when the test origin responds to requests for `/wait`: they block until this is set to true.
     release: watch::Sender<bool>,
 }
 

@@ -82,7 +82,7 @@ fn syntax_error(text: &str, error: &serde_json::Error) -> SyntaxError {
     SyntaxError::with_hint(&reason(error), start..start, text, Format::Json)
 }
 
-/// Returns the message without the ` at line 1 column 2` that serde_json appends.
+/// Returns a JSON error's message without the ` at line 1 column 2` that serde_json appends.
 fn reason(error: &serde_json::Error) -> String {
     let message = error.to_string();
     match message.rsplit_once(" at line ") {

@@ -41,7 +41,7 @@ fn table(table: &DeTable<'_>, errors: &mut Vec<SyntaxError>) -> Value {
     Value::Table(entries)
 }
 
-/// Converts a value. The parser itself limits the depth.
+/// Converts a parsed TOML value to a document node. The TOML parser already limits the nesting depth.
 fn node(value: &Spanned<DeValue<'_>>, errors: &mut Vec<SyntaxError>) -> Node {
     let span = value.span();
     let value = match value.get_ref() {

@@ -52,7 +52,8 @@ pub(super) fn limits(timeouts: &Timeouts, limits: &Limits) {
     } = limits;
 }
 
-/// Traces go to the OTLP collector that is configured on each node.
+/// Lists the compression, tracing and metrics settings, none of which refers to a resource: traces go to the OTLP
+/// collector that is configured on each node.
 pub(super) fn reporting(compression: Option<&Compression>, trace: Option<&Trace>, metrics: &Metrics) {
     let (None | Some(Compression { level: _, codings: _, min_size: _, types: _ })) = compression;
     let (None | Some(Trace { sample: _ })) = trace;

@@ -7,8 +7,8 @@ use serde_json::Value;
 use super::references::is_reference;
 
 const REDACTED: &str = "***";
-/// Fields whose text is sent to or compared with other programs, and may be a credential. Everything below them is
-/// redacted, except lists of header names.
+/// Spec fields whose values may be credentials, because they are sent to other programs or compared with their input.
+/// All nested values are redacted, except lists of header names.
 const OPAQUE: [&str; 11] = [
     "headers",
     "request_headers",

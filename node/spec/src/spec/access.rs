@@ -55,11 +55,11 @@ pub struct Jwt {
     pub ca: Option<String>,
     /// Required issuer (`iss` claim); `None` = any.
     pub issuer: Option<String>,
-    /// Accepted audiences (`aud`); a token must name one of them. Empty: any.
+    /// Accepted JWT audiences (`aud` claim); a token must name one of them. Empty: any.
     pub audience: Vec<String>,
-    /// Signature algorithms that are accepted.
+    /// Accepted JWT signature algorithms.
     pub algorithms: Vec<JwtAlgorithm>,
-    /// Header that carries the token, with or without a `Bearer` prefix.
+    /// Request header that carries the JWT, with or without a `Bearer` prefix.
     pub header: String,
     /// Allowed clock skew between the token's issuer and the node.
     #[serde(deserialize_with = "units::duration")]
@@ -75,7 +75,7 @@ pub struct Jwt {
     pub timeout: Duration,
 }
 
-/// A signature algorithm for tokens.
+/// A JWT signature algorithm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum JwtAlgorithm {
@@ -103,7 +103,7 @@ pub struct ForwardAuth {
     /// How long the auth service may take to respond.
     #[serde(deserialize_with = "units::duration")]
     pub timeout: Duration,
-    /// TLS for connections to the service; `None` = unencrypted.
+    /// TLS for connections to the forward auth service; `None` = unencrypted.
     pub tls: Option<UpstreamTls>,
 }
 
@@ -116,7 +116,7 @@ pub struct ExtAuthz {
     /// How long the auth service may take to respond.
     #[serde(deserialize_with = "units::duration")]
     pub timeout: Duration,
-    /// TLS for connections to the service; `None` = unencrypted.
+    /// TLS for connections to the `ext_authz` service; `None` = unencrypted.
     pub tls: Option<UpstreamTls>,
 }
 

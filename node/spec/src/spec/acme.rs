@@ -15,7 +15,7 @@ pub struct Acme {
     pub contact: Vec<String>,
     /// Whether you agree to the CA's terms of service. No certificate is ordered otherwise.
     pub terms_agreed: bool,
-    /// Key type of the certificates.
+    /// Key type of the certificates that are ordered through ACME.
     pub key: KeyKind,
     /// Certificate profile, as named by the CA; empty = the CA's default.
     pub profile: String,
@@ -38,11 +38,11 @@ pub struct Acme {
 pub struct ExternalAccount {
     /// Key identifier issued by the CA.
     pub id: String,
-    /// The corresponding base64url MAC key, as a reference: `secret:NAME`.
+    /// The base64url MAC key for ACME external account binding, as a reference: `secret:NAME`.
     pub key: String,
 }
 
-/// Kind of a private key.
+/// The key type of a certificate: P-256 or P-384.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum KeyKind {
@@ -54,13 +54,14 @@ pub enum KeyKind {
 /// An ACME challenge type, by which the CA validates control of a host name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChallengeKind {
-    /// Serves a key authorization over HTTP on port 80 (RFC 8555 §8.3).
+    /// The ACME `http-01` challenge: the key authorization is served over HTTP on port 80 (RFC 8555 §8.3).
     #[serde(rename = "http-01")]
     Http,
-    /// Presents a validation certificate on port 443 (RFC 8737).
+    /// The ACME `tls-alpn-01` challenge: a validation certificate is presented on port 443 (RFC 8737).
     #[serde(rename = "tls-alpn-01")]
     Tls,
-    /// Publishes a DNS TXT record, through a hook program that the node's operator provides (RFC 8555 §8.4).
+    /// The ACME `dns-01` challenge: a DNS TXT record is published by a hook program that the node's operator provides
+    /// (RFC 8555 §8.4).
     #[serde(rename = "dns-01")]
     Dns,
 }
@@ -83,7 +84,7 @@ impl Default for Acme {
 }
 
 impl Acme {
-    /// Returns the first error in the settings, as (field, message, hint).
+    /// Returns the first error in the ACME settings, as (field, message, hint).
     pub fn find_error(&self) -> Option<(&'static str, &'static str, &'static str)> {
         let is_url = self.directory.starts_with("https://") && self.directory.len() > "https://".len();
         if !is_url {

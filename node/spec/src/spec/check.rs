@@ -12,33 +12,33 @@ use crate::units;
 pub struct Check {
     #[serde(rename = "type")]
     pub kind: CheckKind,
-    /// Request path, for `http`.
+    /// Request path of an `http` health check.
     pub path: String,
-    /// `Host` header, for `http`; `None` = the target's host as written.
+    /// `Host` header of an `http` health check; `None` = the target's host as written in the spec.
     pub host: Option<String>,
-    /// Port to check; `None` = the target's own port.
+    /// Port that health checks connect to; `None` = the target's own port.
     pub port: Option<u16>,
-    /// Time between two checks.
+    /// Interval between health checks.
     #[serde(deserialize_with = "units::duration")]
     pub interval: Duration,
-    /// How long a check may take.
+    /// Timeout for one health check.
     #[serde(deserialize_with = "units::duration")]
     pub timeout: Duration,
     /// Number of consecutive checks that must pass before a target is marked healthy again.
     pub rise: u32,
     /// Number of consecutive checks that must fail before a target is marked unhealthy.
     pub fall: u32,
-    /// Status codes that pass, as inclusive ranges, written as `"200-399"` or `204`.
+    /// HTTP status codes that pass the health check, as inclusive ranges, written as `"200-399"` or `204`.
     #[serde(deserialize_with = "units::statuses")]
     pub expect: Vec<(u16, u16)>,
     /// Service name for gRPC health checks; empty = the server as a whole.
     pub service: String,
     /// Whether TCP sessions are closed when their target is marked unhealthy, so that clients reconnect to another target.
     pub close_sessions: bool,
-    /// Payload of the datagram to send, for `udp`.
+    /// Payload of the datagram that a `udp` health check sends.
     pub send: String,
-    /// Text that the response must contain, for `udp`. If empty, the check also passes without a response, unless the
-    /// target's host reports that the port is unreachable.
+    /// Text that the response to a `udp` health check must contain. If empty, the check also passes without a response,
+    /// unless the target's host reports that the port is unreachable.
     pub body: String,
 }
 
@@ -46,12 +46,12 @@ pub struct Check {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CheckKind {
-    /// Follows the listeners: `udp` if every port of the app is UDP, otherwise `tcp`.
+    /// The health check type is derived from the listeners: `udp` if every port of the app is UDP, otherwise `tcp`.
     #[default]
     Auto,
-    /// Opens a connection.
+    /// A health check that opens a TCP connection to the target.
     Tcp,
-    /// Sends a datagram.
+    /// A health check that sends a UDP datagram to the target.
     Udp,
     Http,
     /// Uses the gRPC health checking protocol, `grpc.health.v1`.
@@ -59,8 +59,8 @@ pub enum CheckKind {
     None,
 }
 
-/// A test request that each node sends through a generation: it connects to a port of the app and follows the app's
-/// routes to its targets. A `check` tests a single target; a probe tests what a client would get.
+/// An end-to-end probe of a generation: each node connects to a port of the app and sends a test request through the
+/// app's routes to its targets. A `check` tests a single target; a probe tests what a client would get.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Probe {
@@ -68,22 +68,22 @@ pub struct Probe {
     pub kind: ProbeKind,
     #[serde(rename = "type")]
     pub ask: ProbeType,
-    /// Port of the app to connect to; `None` = the first one with a suitable protocol.
+    /// Port of the app that the probe connects to; `None` = the first one with a suitable protocol.
     pub port: Option<u16>,
-    /// Request path, for `http`.
+    /// Request path of an `http` probe.
     pub path: String,
-    /// `Host` header, for `http`.
+    /// `Host` header of an `http` probe.
     pub host: Option<String>,
-    /// Status codes that pass, as inclusive ranges, written as `"200-399"` or `204`.
+    /// HTTP status codes that pass the probe, as inclusive ranges, written as `"200-399"` or `204`.
     #[serde(deserialize_with = "units::statuses")]
     pub expect: Vec<(u16, u16)>,
-    /// Text to send first, for `tcp`.
+    /// Text that a `tcp` probe sends after it connects.
     pub send: String,
-    /// Text that the response must contain. Empty: any response passes.
+    /// Text that the response to a probe must contain. Empty: any response passes.
     pub body: String,
     /// Service name for `grpc.health.v1`. Empty: the server as a whole.
     pub service: String,
-    /// Program in the node's `[probes] commands` folder, followed by its arguments.
+    /// The command that a probe runs: a program in the node's `[probes] commands` directory, followed by its arguments.
     pub command: Vec<String>,
     /// Time between two probes.
     #[serde(deserialize_with = "units::duration")]
@@ -101,7 +101,8 @@ pub struct Probe {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ProbeKind {
-    /// The probe must pass before the generation may serve. A later failure fails the bake of the rollout.
+    /// A readiness probe, which must pass before the generation may serve traffic. A later failure, during the
+    /// rollout's observation period, fails the rollout.
     #[default]
     Readiness,
     /// The probe runs while the generation serves. A failure during its rollout triggers a rollback.

@@ -12,13 +12,14 @@ pub struct ErrorPage {
     /// match a code, the first one is used.
     #[serde(deserialize_with = "units::statuses")]
     pub status: Vec<(u16, u16)>,
-    /// Media type of the page.
+    /// Media type of the custom error page.
     #[serde(rename = "type")]
     pub media_type: String,
     pub body: String,
-    /// File with the body, relative to the spec file. Only in spec files: parsing loads its contents into `body`.
+    /// File with the body of the error page, relative to the spec file. Only in spec files: parsing loads its contents
+    /// into `body`.
     pub file: Option<String>,
-    /// Whether the page also replaces the body of matching responses from targets.
+    /// Whether the error page also replaces the body of responses from targets that have a matching status code.
     pub targets: bool,
 }
 

@@ -10,20 +10,20 @@ use crate::{ModuleDigest, units};
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Filter {
-    /// Name for logs and metrics, unique within the app.
+    /// Name of the filter in logs and metrics, unique within the app.
     pub name: String,
     pub wasm: Wasm,
-    /// The plugin configuration that is passed to the module. The module defines its format.
+    /// The proxy-wasm plugin configuration that is passed to the WebAssembly module, which defines its format.
     pub config: String,
-    /// Selects the plugin that the module has registered under this id, as Envoy's `root_id` does.
+    /// The proxy-wasm root ID, which selects one of the plugins in the WebAssembly module, like Envoy's `root_id`.
     pub root_id: String,
-    /// Text that the module gets as its VM configuration.
+    /// The proxy-wasm VM configuration that is passed to the WebAssembly module.
     pub vm_config: String,
     pub fail: FilterFailure,
-    /// Timeout for one call into the module.
+    /// Timeout for one call into the WebAssembly module.
     #[serde(deserialize_with = "units::duration")]
     pub timeout: Duration,
-    /// Maximum memory of the module per worker, in bytes.
+    /// Maximum memory of the WebAssembly module per worker, in bytes.
     #[serde(deserialize_with = "units::size")]
     pub max_memory: u64,
 }
@@ -31,9 +31,10 @@ pub struct Filter {
 /// The source of a filter's WebAssembly module.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Wasm {
-    /// A file, relative to the spec file. Only in spec files: parsing replaces it by the module's digest.
+    /// The path of a WebAssembly module, relative to the spec file. Only in spec files: parsing replaces it by the
+    /// module's digest.
     File(String),
-    /// A module that the fleet stores under this digest.
+    /// A WebAssembly module that is stored in the fleet, identified by its digest.
     Module(ModuleDigest),
 }
 
@@ -64,7 +65,7 @@ impl Default for Filter {
 }
 
 impl Filter {
-    /// Returns the digest of the module, or `None` if the filter still refers to a file.
+    /// Returns the digest of the filter's WebAssembly module, or `None` if the filter still refers to a file.
     pub fn module(&self) -> Option<ModuleDigest> {
         match self.wasm {
             Wasm::Module(digest) => Some(digest),

@@ -90,7 +90,7 @@ pub struct Limits {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Rate {
-    /// The key that identifies a client.
+    /// The key that identifies a client for rate limiting.
     pub key: RateKey,
     /// Number of requests that each client may send per second, or in the time `per`.
     pub per_second: u32,
@@ -99,7 +99,7 @@ pub struct Rate {
     pub per: Duration,
     /// Number of requests that a client may send at once after a pause; 0 = the same as `per_second`.
     pub burst: u32,
-    /// Largest number of keys that are tracked, so that untrusted clients cannot exhaust memory.
+    /// Maximum number of keys that the rate limiter tracks, so that untrusted clients cannot exhaust memory.
     pub max_keys: u32,
 }
 
@@ -108,9 +108,9 @@ pub struct Rate {
 pub enum RateKey {
     #[default]
     ClientIp,
-    /// Name of the route, so that all its clients share one limit.
+    /// The rate limit key is the route name, so all clients of a route share one limit.
     Route,
-    /// Value of a header, written as `"header:NAME"`.
+    /// The rate limit key is the value of a request header, written as `"header:NAME"`.
     Header(String),
 }
 

@@ -14,7 +14,7 @@ use crate::{RedirectHttps, TcpKeepalive, serde_impls, units};
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(remote = "Self", deny_unknown_fields)]
 pub struct Listen {
-    /// Port number. `0`: the cluster picks one from the node's pool.
+    /// Port number to listen on. `0`: the cluster assigns one from the node's port pool.
     pub port: u16,
     /// Address to listen on; `::` accepts both IPv4 and IPv6.
     #[serde(default = "any_address", deserialize_with = "units::address")]
@@ -22,7 +22,8 @@ pub struct Listen {
     /// Protocol that clients use on the port.
     #[serde(default)]
     pub protocol: Protocol,
-    /// TLS that the node terminates, written as `"https:443"` or a table. `None`: connections are not decrypted.
+    /// TLS termination settings of the listener, written as `"https:443"` or a table. `None`: connections are not
+    /// decrypted.
     #[serde(default)]
     pub tls: Option<Tls>,
     /// Whether connections begin with a PROXY header.
@@ -75,7 +76,7 @@ pub struct SocketOptions {
     pub send_buffer: u64,
 }
 
-/// TLS that the node terminates.
+/// TLS termination settings of a listener.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Tls {
@@ -85,8 +86,8 @@ pub struct Tls {
     pub certificate: Vec<Certificate>,
     /// Oldest version of TLS that clients may use.
     pub min_version: TlsVersion,
-    /// Application protocols (ALPN) offered to clients, the preferred one first. This default is for HTTP; a TCP port
-    /// offers none unless the spec names some.
+    /// Application protocols (ALPN) offered to clients, in order of preference. The default list applies only to HTTP
+    /// listeners; a TCP listener offers none unless the spec sets some.
     pub alpn: Vec<String>,
     /// CA bundle that client certificates must chain to (mTLS): a file on the node, or a name in its certificate
     /// directory. `None`: clients need no certificate.
@@ -121,7 +122,8 @@ pub struct CertificateFiles {
     pub key: String,
 }
 
-/// Whether clients need a certificate. One that they present must be valid in both modes.
+/// Whether an mTLS client certificate is required or optional. A certificate that a client presents must be valid in
+/// both modes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ClientAuth {

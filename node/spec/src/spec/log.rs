@@ -7,7 +7,7 @@ use serde::Deserialize;
 #[serde(default, deny_unknown_fields)]
 pub struct Log {
     pub format: LogFormat,
-    /// Destination of the log lines.
+    /// Destination of the access log.
     pub output: LogOutput,
     /// Fields to include in JSON and logfmt lines, in this order. Empty: all fields that have a value.
     pub fields: Vec<LogField>,
@@ -39,7 +39,8 @@ pub enum LogOutput {
     Stdout,
     /// The journal of systemd.
     Journal,
-    /// Nothing is written, and only `flotilla logs` shows the last lines. Written as `"none"`.
+    /// The access log is not written anywhere; its most recent lines are available only through `flotilla logs`.
+    /// Written as `"none"`.
     Nowhere,
     /// A file in the node's directory for access logs, written as `"file:NAME"`.
     File(String),
@@ -69,7 +70,7 @@ impl Default for Log {
 }
 
 impl LogField {
-    /// The names of all fields.
+    /// The names of all access log fields.
     pub const WORDS: [&'static str; 22] = [
         "time",
         "app",

@@ -16,8 +16,8 @@ pub struct Metrics {
 pub enum MetricsDetail {
     #[default]
     App,
-    /// Adds request durations per route.
+    /// The metrics detail level that adds request durations per route.
     Route,
-    /// Adds request counts and response latency per target.
+    /// The metrics detail level that adds request counts and response latency per target.
     Target,
 }

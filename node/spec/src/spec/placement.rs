@@ -15,7 +15,7 @@ pub struct Placement {
     pub regions: Vec<String>,
     /// The failure domain that replicas are spread across.
     pub spread: Spread,
-    /// Labels that a node must have.
+    /// Labels that a node must have to run the app.
     pub require: BTreeMap<String, String>,
     /// Scales the number of replicas with the load, instead of using a fixed number; `None` = off.
     pub autoscale: Option<Autoscale>,
@@ -39,7 +39,8 @@ pub struct Autoscale {
     /// Target CPU utilization of the node's process in percent, averaged over the app's nodes.
     #[serde(default)]
     pub target_cpu_percent: Option<u32>,
-    /// Shortest time between two changes. Replicas are removed only after the load has been low for this long.
+    /// Minimum time between two autoscaling changes. Replicas are removed only after the load has been low for this
+    /// long.
     #[serde(default = "Autoscale::default_cooldown", deserialize_with = "units::duration")]
     pub cooldown: Duration,
 }

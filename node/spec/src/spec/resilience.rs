@@ -27,7 +27,7 @@ pub struct Outlier {
 pub struct Breaker {
     /// Error percentage at which the breaker opens, so that the target gets no more traffic.
     pub error_percent: u32,
-    /// Time over which errors are counted.
+    /// Time window over which the circuit breaker counts errors.
     #[serde(deserialize_with = "units::duration")]
     pub window: Duration,
     /// Minimum number of requests in the window before the breaker can open.

@@ -11,11 +11,12 @@ use crate::units;
 #[serde(default, deny_unknown_fields)]
 pub struct Rollout {
     pub strategy: RolloutStrategy,
-    /// How many nodes shift at the same time: a number of nodes, or another [`MaxParallel`] converted with `into()`.
-    /// [`Rollout::parallelism`] decodes it.
+    /// How many nodes switch to the new generation at the same time: a number of nodes, or another [`MaxParallel`]
+    /// converted with `into()`. [`Rollout::parallelism`] decodes it.
     #[serde(deserialize_with = "max_parallel")]
     pub max_parallel: u32,
-    /// Number of nodes that go through `steps` before all others; 0 = the default of the strategy.
+    /// Number of canary nodes, which go through the traffic percentages in `steps` before all other nodes; 0 = the
+    /// default of the rollout strategy.
     pub canary: u32,
     /// The successive shares of a node's traffic that the new generation receives, as percentages that increase to 100.
     /// They apply to the canary nodes, or to every node if there are none.
@@ -44,22 +45,20 @@ pub struct Rollout {
     pub abort_on: AbortOn,
 }
 
-/// The value of `max_parallel`.
-///
-/// [`Rollout::max_parallel`] stores it in a `u32`: 0 is `Auto`, the highest 256 values are percentages, and all others
-/// are numbers of nodes.
+/// How many nodes a rollout updates at the same time.  [`Rollout::max_parallel`] stores it in a `u32`: 0 is `Auto`, the
+/// highest 256 values are percentages, and all others are numbers of nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MaxParallel {
-    /// One node first, then a quarter of the app's nodes at a time.
+    /// The rollout updates one node first, then a quarter of the app's nodes at a time.
     #[default]
     Auto,
     Nodes(u32),
-    /// Percentage of the app's nodes, rounded down, but one node at least.
+    /// The percentage of the app's nodes to update at a time, rounded down, but at least one node.
     Percent(u8),
 }
 
 impl MaxParallel {
-    /// The encoding of `Percent(0)`.
+    /// The `u32` value of `max_parallel` that encodes 0%. Higher percentages are added to it.
     pub(crate) const PERCENT_BASE: u32 = u32::MAX - 255;
 }
 
@@ -93,14 +92,15 @@ fn max_parallel<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u32, D::Er
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RolloutStrategy {
-    /// In waves, `max_parallel` at a time.
+    /// Rolling update: nodes switch to the new generation in batches of `max_parallel`.
     #[default]
     Rolling,
-    /// Like `rolling`, but starts with one canary node, or with as many as `canary` specifies.
+    /// A rolling update that starts with one canary node, or with as many as `canary` specifies.
     Canary,
-    /// Prepared on all nodes, then after a manual promotion served by all nodes together.
+    /// Blue-green deployment: the new generation is prepared on all nodes, which switch to it together after a manual
+    /// promotion.
     BlueGreen,
-    /// Prepared on all nodes, then served by all nodes together.
+    /// The new generation is prepared on all nodes, which then switch to it together.
     AllAtOnce,
 }
 
@@ -112,11 +112,12 @@ pub struct AbortOn {
     /// Largest increase over the old generation, in percent, in 5xx responses, connections that found no target, or
     /// reset sessions; 0 = off.
     pub error_percent: u32,
-    /// Largest 99th percentile of the response time, enforced only if the old generation does better; zero = off.
+    /// Maximum p99 response time of the new generation during a rollout, enforced only if the old generation is faster;
+    /// zero = off.
     #[serde(deserialize_with = "units::duration")]
     pub p99: Duration,
-    /// Minimum number of requests or TCP sessions needed to evaluate a step. A step with fewer is extended to at most
-    /// three times `min_healthy`, unless there is no traffic at all.
+    /// Minimum number of requests or TCP sessions needed to evaluate a rollout step. A step with fewer is extended to
+    /// at most three times `min_healthy`, unless there is no traffic at all.
     pub min_requests: u32,
 }
 
@@ -146,12 +147,12 @@ impl Default for AbortOn {
 }
 
 impl Rollout {
-    /// Returns the decoded `max_parallel`.
+    /// Returns how many nodes a rollout updates at the same time, decoded from `max_parallel`.
     pub fn parallelism(&self) -> MaxParallel {
         self.max_parallel.into()
     }
 
-    /// Returns the number of nodes that shift before all others.
+    /// Returns the number of canary nodes, which switch to the new generation before all others.
     pub fn canaries(&self) -> u32 {
         match self.strategy {
             RolloutStrategy::Rolling => self.canary,

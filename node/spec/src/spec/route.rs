@@ -13,7 +13,7 @@ use crate::{HashOn, units};
 pub struct Route {
     /// Name of the route, for metrics and commands.
     pub name: String,
-    /// Conditions that a request must meet; written as `match`.
+    /// Conditions that a request must meet to match the route; written as `match`.
     #[serde(default, rename = "match")]
     pub matches: Match,
     /// Pool that gets the requests; `default` = the targets of the app.
@@ -28,7 +28,7 @@ pub struct Route {
     /// A direct response, which the proxy sends itself.
     #[serde(default)]
     pub respond: Option<Respond>,
-    /// Redirect that the client gets.
+    /// A redirect that the route sends to the client instead of forwarding the request.
     #[serde(default)]
     pub redirect: Option<Redirect>,
     /// How long a whole request may take; zero = no limit. `None`: `timeouts.request` applies.
@@ -57,7 +57,7 @@ pub struct Route {
 pub struct Match {
     /// Host names; `*.example.com` matches every name below `example.com`.
     pub host: Vec<String>,
-    /// The exact path.
+    /// The exact request path that the route matches.
     pub path: Option<String>,
     /// Path prefix, matched on segment boundaries.
     pub path_prefix: Option<String>,
@@ -79,11 +79,11 @@ pub struct Match {
 /// and `regex`. If the name occurs several times, one match is enough.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ValueMatch {
-    /// The value is equal to this text.
+    /// Matches if the value of the header or query parameter equals the given text.
     Exact(String),
     /// `true`: the header or parameter is present. `false`: it is absent.
     Present(bool),
-    /// The regular expression matches the value.
+    /// Matches if the value of the header or query parameter matches the given regular expression.
     Regex(String),
 }
 
@@ -91,12 +91,12 @@ pub enum ValueMatch {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(remote = "Self", deny_unknown_fields)]
 pub struct Mirror {
-    /// Pool that gets the copies.
+    /// Pool that receives the mirrored requests.
     pub pool: String,
-    /// Percentage of the requests to copy.
+    /// Percentage of requests to mirror.
     #[serde(default = "Mirror::default_percent")]
     pub percent: u32,
-    /// Largest request body to copy, in bytes. A request with a longer body is not copied.
+    /// Maximum body size of a mirrored request, in bytes. A request with a larger body is not mirrored.
     #[serde(default = "Mirror::default_body_size", deserialize_with = "units::size")]
     pub max_body_size: u64,
 }
@@ -158,7 +158,8 @@ pub struct HeaderEdits {
 
 /// Placeholders for properties of the request, which can be used in request header values.
 pub const REQUEST_PLACEHOLDERS: [&str; 5] = ["{client_ip}", "{host}", "{method}", "{path}", "{scheme}"];
-/// Placeholders for the verified certificate of the client. They are empty if there is none.
+/// Header value placeholders for the verified mTLS client certificate. They expand to an empty string if there is no
+/// such certificate.
 pub const CLIENT_CERT_PLACEHOLDERS: [&str; 3] =
     ["{client_cert_subject}", "{client_cert_san}", "{client_cert_fingerprint}"];
 

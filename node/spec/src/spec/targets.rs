@@ -18,7 +18,8 @@ pub struct Target {
     /// Zone of the target, for `balance.zone_aware`.
     #[serde(default)]
     pub zone: Option<String>,
-    /// Whether the target takes traffic only while too few of the others are available.
+    /// Whether this is a backup target, which receives traffic only while too few of the pool's other targets are
+    /// available.
     #[serde(default)]
     pub backup: bool,
 }
@@ -68,10 +69,10 @@ pub struct Resolve {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ResolveMode {
-    /// Every address is used.
+    /// All resolved addresses of a target's host name are used.
     #[default]
     All,
-    /// One address of each family is used.
+    /// Only one resolved address per address family (IPv4, IPv6) is used.
     First,
 }
 
@@ -97,10 +98,9 @@ pub struct Balance {
     pub slow_start: Duration,
     /// Whether targets in the node's zone are preferred as long as they can handle the traffic.
     pub zone_aware: bool,
-    /// Percentage of the targets that must be available; 0 = none. If fewer are, and there are no backups, all targets
-    /// are used, available or not.
-    ///
-    /// [`Balance::PANIC_THRESHOLD_UNSET`] if the spec has no value; [`Balance::effective_panic_threshold`] resolves that.
+    /// Load balancer panic threshold: the percentage of targets that must be available; 0 = off. If fewer are, and
+    /// there are no backups, all targets are used, available or not.  [`Balance::PANIC_THRESHOLD_UNSET`] if the spec
+    /// has no value; [`Balance::effective_panic_threshold`] resolves that.
     #[serde(deserialize_with = "panic_threshold")]
     pub panic_threshold: u32,
 }
@@ -117,7 +117,7 @@ pub enum Policy {
     Maglev,
     RingHash,
     Rendezvous,
-    /// A custom strategy that the embedding program has registered, written as `"custom:NAME"`.
+    /// A custom load balancing strategy that the embedding program has registered, written as `"custom:NAME"`.
     Custom(String),
 }
 
@@ -126,9 +126,9 @@ pub enum Policy {
 pub enum HashOn {
     #[default]
     ClientIp,
-    /// Value of a header, written as `"header:NAME"`.
+    /// The load balancing hash key is the value of a request header, written as `"header:NAME"`.
     Header(String),
-    /// Value of a cookie, written as `"cookie:NAME"`.
+    /// The load balancing hash key is the value of a cookie, written as `"cookie:NAME"`.
     Cookie(String),
     /// Path of the request, without the query.
     Path,
@@ -146,8 +146,8 @@ impl Target {
 }
 
 impl Balance {
-    /// The `panic_threshold` of a spec that does not set it. It differs from an explicit 0, which is part of the
-    /// canonical form, and so of the digest, of specs that were stored while the default was 30.
+    /// Sentinel for a `panic_threshold` that the spec does not set. It must differ from an explicit 0, because specs
+    /// stored while the default was 30 include that 0 in their canonical form and digest.
     pub const PANIC_THRESHOLD_UNSET: u32 = u32::MAX;
 
     /// Returns the panic threshold in percent: 0 unless the spec sets it.
@@ -181,7 +181,7 @@ impl Policy {
     pub(crate) const WORDS: [&str; 8] =
         ["p2c", "peak_ewma", "least_conn", "random", "round_robin", "maglev", "ring_hash", "rendezvous"];
 
-    /// Returns the name of the strategy, without the prefix in `custom:NAME`.
+    /// Returns the name of the load balancing strategy, without the prefix in `custom:NAME`.
     pub fn name(&self) -> &str {
         match self {
             Self::P2c => "p2c",

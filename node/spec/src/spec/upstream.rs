@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Certificate, units};
 
-/// Connections to targets.
+/// Settings for upstream connections to an app's targets.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct UpstreamOptions {
@@ -14,7 +14,7 @@ pub struct UpstreamOptions {
     pub max_idle: u32,
     /// Number of idle connections to open in advance for HTTP apps, per worker and address; 0 = none.
     pub warm: u32,
-    /// How long a connection may be idle before it is closed.
+    /// How long an upstream connection may be idle before it is closed.
     #[serde(deserialize_with = "units::duration")]
     pub idle_timeout: Duration,
     pub tcp_keepalive: TcpKeepalive,
@@ -70,10 +70,10 @@ pub enum SendProxy {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, PartialOrd, Ord, Hash)]
 #[serde(default, deny_unknown_fields)]
 pub struct TcpKeepalive {
-    /// How long a connection must be idle before the first probe.
+    /// How long a connection must be idle before the first TCP keepalive probe.
     #[serde(deserialize_with = "units::duration")]
     pub idle: Duration,
-    /// Time between two probes.
+    /// Interval between TCP keepalive probes.
     #[serde(deserialize_with = "units::duration")]
     pub interval: Duration,
     /// Number of unanswered probes after which the connection is closed.

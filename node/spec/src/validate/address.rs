@@ -44,7 +44,8 @@ fn url_hint(address: &str) -> Option<String> {
     Some(format!("write \"{host}{port}\"{tls}"))
 }
 
-/// Checks the part after `custom:`. Only the source itself interprets the query.
+/// Validates the part of a target address after `custom:`. Its query is interpreted only by the custom service
+/// discovery source.
 fn check_custom_source(custom: &str) -> Result<(), &'static str> {
     let name = custom.split(':').next().unwrap_or_default();
     if !balance::is_identifier(name) {
@@ -132,7 +133,8 @@ pub(super) fn host_hint(host: &str) -> String {
     }
 }
 
-/// Whether the last label has only digits, which no top-level domain has (RFC 3696 §2).
+/// Whether the last label of a host name has only digits, which suggests an IPv4 address: no top-level domain is
+/// numeric (RFC 3696 §2).
 fn looks_like_ipv4(host: &str) -> bool {
     host.rsplit('.').next().is_some_and(|last| !last.is_empty() && last.bytes().all(|b| b.is_ascii_digit()))
 }

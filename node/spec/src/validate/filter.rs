@@ -9,9 +9,10 @@ use crate::{
     units::format_size,
 };
 
-/// Largest number of filters. Every request passes through all of them, and each has its own memory in every worker.
+/// Maximum number of WebAssembly filters per app. Every request passes through all of them, and each has its own memory
+/// in every worker.
 const MAX_FILTERS: usize = 16;
-/// Longest timeout for a call into a module. The call blocks its worker.
+/// Maximum timeout for a call into a WebAssembly filter. The call blocks its worker thread.
 const MAX_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Smallest and largest memory limit of a module, in bytes: one WebAssembly page, and the whole 32-bit address space.
 const MEMORY_BYTES: (u64, u64) = (64 << 10, 4 << 30);

@@ -11,7 +11,7 @@ use crate::{
 #[derive(Default)]
 pub(super) struct Findings(Vec<Violation>);
 
-/// The violation that was just added, so that a help text can be attached.
+/// A handle to the most recently added validation error, for attaching a help text.
 pub(super) struct ViolationBuilder<'a>(&'a mut Violation);
 
 impl ViolationBuilder<'_> {

@@ -16,7 +16,7 @@ use crate::{
 const MAX_LISTENERS: usize = 1_000;
 /// Largest number of host names of one port.
 const MAX_HOSTS: usize = 25_000;
-/// Largest backlog, which is more than any kernel keeps.
+/// Maximum listen backlog that a spec may set. It exceeds the cap of any kernel.
 const MAX_BACKLOG: u32 = 1 << 20;
 const MAX_USER_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 const BUFFER_BYTES: (u64, u64) = (4 << 10, 64 << 20);

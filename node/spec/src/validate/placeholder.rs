@@ -7,7 +7,7 @@ use crate::{
     AppSpec, CLIENT_CERT_PLACEHOLDERS, REQUEST_PLACEHOLDERS, decode::similarity, diagnostic::UNKNOWN_NAME,
 };
 
-/// The names that nginx, Caddy and HAProxy have for our placeholders.
+/// The nginx, Caddy and HAProxy variable names that correspond to the spec's header placeholders.
 const SYNONYMS: [(&str, &[&str]); 8] = [
     ("{client_cert_subject}", &["ssl_client_s_dn", "tls_client_subject", "ssl_c_s_dn"]),
     ("{client_cert_san}", &["downstream_peer_uri_san"]),
@@ -22,16 +22,17 @@ const SYNONYMS: [(&str, &[&str]); 8] = [
     ("{scheme}", &["proto", "protocol"]),
 ];
 
-/// Where a text is used, which decides what is expanded in it.
+/// The kind of route setting that a string appears in, which determines the placeholders that are expanded in it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum TextContext {
-    /// [`REQUEST_PLACEHOLDERS`] are expanded.
+    /// A request header value, in which [`REQUEST_PLACEHOLDERS`] are expanded.
     RequestHeader,
-    /// Nothing is expanded. URI templates such as `</users/{id}>` are common, so only known names are reported.
+    /// A response header value, in which no placeholders are expanded. URI templates such as `</users/{id}>` are common
+    /// there, so only known placeholder names are reported as errors.
     ResponseHeader,
-    /// Nothing is expanded.
+    /// A URL path, in which no placeholders are expanded.
     Path,
-    /// Groups of `rewrite.regex` are expanded.
+    /// The replacement text of a path rewrite, in which capture groups of `rewrite.regex` are expanded.
     Replacement,
 }
 
@@ -157,7 +158,7 @@ fn check_groups(path: &str, pattern: &str, replacement: &str, findings: &mut Fin
     }
 }
 
-/// Each `$name` and `${name}` as it is written, with its name. `$$` is a dollar sign.
+/// Returns each `$name` and `${name}` variable in a text, as (source text, name). `$$` is an escaped dollar sign.
 fn variables(mut text: &str) -> impl Iterator<Item = (&str, &str)> {
     std::iter::from_fn(move || {
         loop {
@@ -182,7 +183,7 @@ fn variables(mut text: &str) -> impl Iterator<Item = (&str, &str)> {
     })
 }
 
-/// Whether the text between braces is a name, as opposed to JSON, a GUID or a tag such as `{SHA}`.
+/// Whether the text between braces is a placeholder name, as opposed to JSON, a GUID or a tag such as `{SHA}`.
 fn is_name(text: &str) -> bool {
     let is_guid = text.len() == 36 && text.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
     text.starts_with(|c: char| c.is_ascii_lowercase())
@@ -190,7 +191,7 @@ fn is_name(text: &str) -> bool {
         && !is_guid
 }
 
-/// Whether this looks like a variable of nginx, such as `http_upgrade`. OData's `$filter` does not.
+/// Whether a name looks like an nginx variable, such as `http_upgrade`. OData's `$filter` does not.
 fn is_nginx_name(name: &str) -> bool {
     name.contains('_') && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_')
 }
@@ -228,7 +229,8 @@ mod tests {
 
     use super::*;
 
-    /// Checks that a route has one finding whose help contains `help`, or none if that is empty.
+    /// Asserts that validating a route yields one error whose help text contains `help`, or no error if `help` is
+    /// empty.
     #[track_caller]
     fn check(mut route: Value, help: &str) {
         route["name"] = "r".into();

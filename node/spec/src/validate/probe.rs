@@ -14,7 +14,7 @@ use crate::{
 
 /// Largest number of probes. Every node runs each of them for as long as it runs the app.
 const MAX_PROBES: usize = 16;
-/// Longest text to send or to match, in bytes. Every generation keeps it in memory.
+/// Maximum size of the text that a probe sends or matches, in bytes. Every generation keeps it in memory.
 const MAX_TEXT_BYTES: usize = 4_096;
 const MAX_ARGUMENTS: usize = 64;
 

@@ -9,19 +9,19 @@ use crate::{
     units::format_duration,
 };
 
-/// Largest number of attempts. More would only make a failure slower.
+/// Maximum number of attempts per request that a retry policy may allow. More would only delay the failure.
 const MAX_ATTEMPTS: u32 = 10;
 /// Largest number of hedged requests. More would overload targets that are already slow.
 const MAX_HEDGES: u32 = 3;
 /// Longest backoff between attempts. Clients would give up during a longer one.
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
-/// Shortest window for counting errors: ten buckets of at least ten milliseconds.
+/// Minimum window over which a circuit breaker counts errors: ten buckets of at least ten milliseconds.
 const MIN_WINDOW: Duration = Duration::from_millis(100);
 const MAX_WINDOW: Duration = Duration::from_secs(3600);
 
 /// Longest time that a request may be queued for free capacity. Clients would give up during a longer wait.
 const MAX_PENDING_TIMEOUT: Duration = Duration::from_secs(300);
-/// Largest rate, in requests per second: one each microsecond.
+/// Maximum configurable rate limit, in requests per second: one per microsecond.
 const MAX_RATE: u32 = 1_000_000;
 /// Largest number of rate limit keys to track. Each takes 16 bytes.
 const MAX_RATE_KEYS: u32 = 10_000_000;

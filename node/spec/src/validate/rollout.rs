@@ -7,7 +7,7 @@ use crate::{
     units::format_duration,
 };
 
-/// Largest number of steps. Each step adds a bake period.
+/// Maximum number of traffic-shifting steps in a rollout. Each step adds an observation period.
 const MAX_STEPS: usize = 100;
 /// Largest value of `abort_on.min_requests`. Most apps would never receive more.
 const MAX_REQUESTS: u32 = 1_000_000;
@@ -85,7 +85,7 @@ fn steps(steps: &[u8], findings: &mut Findings) {
     }
 }
 
-/// Rejects settings that the strategy ignores, so that users do not rely on them.
+/// Rejects settings that the selected rollout strategy ignores, so that users do not rely on them.
 fn strategy(rollout: &Rollout, findings: &mut Findings) {
     let name = match rollout.strategy {
         RolloutStrategy::Rolling => "rolling",

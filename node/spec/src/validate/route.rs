@@ -19,7 +19,8 @@ mod cel_expr;
 
 /// Largest number of routes. Each is a metric label value, and they are matched in order.
 const MAX_ROUTES: usize = 1_000;
-/// Largest number of regular expressions. Each is compiled, and evaluated for every request that reaches its route.
+/// Maximum number of regular expressions in an app's routes. Each is compiled, and evaluated for every request that
+/// reaches its route.
 const MAX_PATTERNS: usize = 200;
 const MAX_PATTERN_BYTES: usize = 1024;
 const MAX_PROGRAM_BYTES: usize = 128 * 1024;
@@ -339,7 +340,7 @@ pub(super) fn compile_pattern(pattern: &str) -> Result<regex::bytes::Regex, rege
         .build()
 }
 
-/// Whether the name is valid as a metric label value and as a command-line argument.
+/// Whether a route name is valid as a metric label value and as a command-line argument.
 pub(super) fn is_route_name(name: &str) -> bool {
     (1..=63).contains(&name.len())
         && name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || matches!(b, b'-' | b'_'))

@@ -1,23 +1,18 @@
 //! A minimal client for the Docker Engine API over a Unix socket.
 
-use std::{future::Future, path::PathBuf, pin::Pin, time::Duration};
+use std::{path::PathBuf, time::Duration};
 
 use bytes::Bytes;
 use flotilla_proxy::upstream::one_shot::{self, ResponseBody};
-use http_body_util::{BodyExt as _, Empty, Limited};
-use hyper::{
-    Request, Response,
-    body::Incoming,
-    client::conn::http1::{self, SendRequest},
-};
-use hyper_util::rt::TokioIo;
+use http_body_util::{BodyExt as _, Empty};
+use hyper::{Request, Response};
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use tokio::{net::UnixStream, time::timeout};
 
 use super::endpoints::ContainerDetails;
 
-/// Timeout for a response from the engine.
+/// Timeout for a response from the Docker engine.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a response body, in bytes. The details of one container are a few KiB.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
@@ -100,11 +95,11 @@ impl Engine {
     }
 }
 
-/// The engine's stream of container events.
+/// The Docker engine's stream of container events.
 pub(super) struct EventStream(Response<ResponseBody>);
 
 impl EventStream {
-    /// Waits for the next relevant event. Returns false if the stream has ended.
+    /// Waits for the next Docker event that affects service discovery. Returns false if the stream has ended.
     pub(super) async fn wait_for_event(&mut self) -> bool {
         loop {
             let Some(Ok(frame)) = self.0.body_mut().frame().await else { return false };

@@ -11,9 +11,8 @@ use std::{
 use bytes::Bytes;
 use flotilla_proxy::upstream::one_shot;
 use flotilla_spec::{Probe, ProbeType};
-use http_body_util::{BodyExt as _, Empty, Limited};
-use hyper::{Request, client::conn::http1, header};
-use hyper_util::rt::TokioIo;
+use http_body_util::{BodyExt as _, Empty};
+use hyper::{Request, header};
 use nix::{
     sys::signal::{Signal, killpg},
     unistd::Pid,

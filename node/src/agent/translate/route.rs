@@ -29,7 +29,7 @@ pub(super) fn routes(app: &spec::AppSpec, settings: &NodeSettings) -> Vec<proxy:
     routes
 }
 
-/// The values that a route sets or matches exactly.
+/// Returns the header values that a route sets, and the values that it matches exactly.
 fn header_values(route: &mut proxy::RouteConfig) -> impl Iterator<Item = &mut String> {
     let edits = [&mut route.request_headers, &mut route.response_headers];
     let edited = edits.into_iter().flat_map(|edits| edits.set.iter_mut().chain(&mut edits.add));

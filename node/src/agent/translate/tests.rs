@@ -4,7 +4,7 @@ use flotilla_proxy::certificate::store::Store;
 
 use super::*;
 
-/// Translates a spec; `tables` is everything but its name.
+/// An empty certificate store, shared by the spec translation tests.
 static STORE: std::sync::LazyLock<Store> = std::sync::LazyLock::new(Store::default);
 
 fn translated(tables: &str, ports: &[u16], traffic_address: Option<&str>) -> proxy::AppConfig {

@@ -25,7 +25,7 @@ use crate::{
     },
 };
 
-/// How often the access of an open stream is checked.
+/// How often the caller of an open gRPC stream is checked to be still authorized.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The credential and the user with which a call was authorized.
@@ -42,11 +42,11 @@ pub(crate) enum Credential {
     Connection(ConnectionInfo, Caller),
     /// The id of a bearer token.
     Token(String),
-    /// An HTTP request without a token.
+    /// The credential of an HTTP request that has no bearer token.
     None { is_secured: bool },
 }
 
-/// Why a stream ends.
+/// Why the server terminates a stream after rechecking its caller's authorization.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum EndReason {
     Revoked,
@@ -58,7 +58,8 @@ enum EndReason {
 /// A response body that ends with an error status when the caller's access ends.
 struct RevocableBody {
     body: Body,
-    /// Resolves when the access ends; `None` once the body has been terminated.
+    /// Resolves when the caller's authorization expires or is revoked; `None` once the response body has been
+    /// terminated.
     ended: Option<BoxFuture<'static, Status>>,
 }
 
@@ -73,7 +74,8 @@ impl Access {
         Self { credential, user }
     }
 
-    /// Checks whether the access has ended. `identify` authenticates a connection against the current state. Performs no I/O.
+    /// Checks whether a caller's authorization has expired or been revoked. `identify` authenticates a connection
+    /// against the current cluster state. Performs no I/O.
     fn check(
         &self,
         (fleet, is_secured, now): (Option<&Fleet>, bool, Clocks),
@@ -113,7 +115,7 @@ impl AuthzLayer {
         access.check(state, |connection| self.authenticate_peer(connection)).map_err(Status::from)
     }
 
-    /// Waits until the access has ended, and returns the error for the client.
+    /// Waits until the caller's authorization expires or is revoked, and returns the error for the client.
     pub(crate) async fn wait_until_ended(self, access: Access) -> Status {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;

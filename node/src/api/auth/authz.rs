@@ -94,8 +94,8 @@ impl<S: Service<Request<Body>, Response = Response<Body>>> Service<Request<Body>
     }
 }
 
-/// Records the response to a user's call in the metrics when its headers are ready, and makes its body end when the
-/// user's access does.
+/// Returns a hook that records a user's call in the metrics when the response headers are ready, and terminates the
+/// response body when the user's authorization ends.
 fn response_hook<E>(call: Option<(Method, AuthzLayer, Access)>) -> ResponseHook<E> {
     Box::new(move |response| {
         let Some((method, authz, access)) = call else { return response };
@@ -221,8 +221,8 @@ impl AuthzLayer {
     }
 }
 
-/// Rejects the proxied calls that would be authorized merely by reaching the port, or by coming from this machine's
-/// address.
+/// Rejects calls that arrive through the proxy's data plane if they would be authorized merely by reaching the port, or
+/// by coming from this machine's address.
 fn reject_proxied(peer: &Caller, method: Option<Method>) -> Result<(), Box<Status>> {
     match (peer, method) {
         (Caller::Anyone, Some(_)) | (_, Some(Method::ClusterAdmit)) => Err(Box::new(status(

@@ -30,7 +30,7 @@ pub(crate) struct HttpAuthRequest<'a> {
     /// The local address of the connection.
     pub(crate) local: SocketAddr,
     pub(crate) remote: SocketAddr,
-    /// The origin of the connection, looked up once when a request first needs it.
+    /// Which kind of local process, if any, opened the connection. It is looked up once, when a request first needs it.
     pub(crate) origin: &'a OnceCell<Origin>,
     /// The token in `Authorization: Bearer`, if any.
     pub(crate) token: Option<&'a str>,

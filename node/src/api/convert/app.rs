@@ -74,7 +74,7 @@ fn serving_version(app: &App) -> Option<u64> {
     app.history.iter().find(|entry| Some(entry.generation) == app.serving).map(|entry| entry.version)
 }
 
-/// Describes the app's last apply if it failed.
+/// Converts the most recent `apply` of an app's spec to its protobuf form, if that `apply` failed.
 pub(super) fn failed_apply_to_pb(fleet: &Fleet, app: &App) -> Option<v1::FailedApply> {
     let (name, version) = (&app.spec.name, app.version);
     let (_, rollout) = fleet.newest_rollout(name).filter(|_| fleet.has_failed_apply(app))?;

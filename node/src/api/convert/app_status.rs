@@ -36,7 +36,7 @@ enum NodeStatus {
     /// The node serves the app, but has the given problem.
     Degraded(String),
     Failing(String),
-    /// There is no report yet, for example because the leader is new.
+    /// The leader has no report from the node yet, for example because it was just elected.
     Unknown,
 }
 
@@ -209,7 +209,7 @@ mod tests {
     };
 
     const SILENCE_MAX: Duration = Duration::from_secs(1);
-    /// The id of a member is the index of the entry that added it.
+    /// The ids of the two test nodes. A member's id is the index of the Raft log entry that added it.
     const NODES: [NodeId; 2] = [NodeId(1), NodeId(2)];
 
     /// A fleet in which both nodes are assigned to serve `web`.

@@ -14,7 +14,7 @@ pub(crate) struct EventQuery {
     pub(crate) since: Timestamp,
 }
 
-/// The selected events, oldest first.
+/// Converts the fleet events that match a query to protobuf, oldest first.
 pub(crate) fn events_to_pb(fleet: &Fleet, query: &EventQuery) -> v1::EventsReply {
     let EventQuery { app, after, since } = query;
     let is_selected = |event: &&Event| event.time >= *since && (app.is_none() || event.app == *app);

@@ -8,7 +8,8 @@ use crate::{
     telemetry::logging,
 };
 
-/// Maximum size of one file, in bytes. A longer file is truncated at the start, because the latest lines matter most.
+/// Maximum size of one file in a diagnostic dump, in bytes. A longer file is truncated at the start, because the latest
+/// lines matter most.
 const FILE_BYTES_MAX: usize = 8 << 20;
 
 pub(crate) fn collect(shared: &NodeContext) -> NodeDump {

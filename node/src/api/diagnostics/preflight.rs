@@ -31,7 +31,7 @@ pub struct HostInfo {
     /// Free bytes on the file system of the data directory, and the threshold below which changes are rejected.
     pub free_bytes: Option<u64>,
     pub free_bytes_min: u64,
-    /// `net.core.somaxconn`.
+    /// The kernel's limit on the listen backlog (`net.core.somaxconn`).
     pub backlog_max: Option<u64>,
     /// Size of `net.ipv4.ip_local_port_range`.
     pub local_ports: Option<u64>,
@@ -41,7 +41,7 @@ pub struct HostInfo {
 }
 
 impl HostInfo {
-    /// Reads the values from this host. `data_dir` does not have to exist yet.
+    /// Reads this host's resource limits and usage. `data_dir` does not have to exist yet.
     pub fn read(data_dir: &Path, free_bytes_min: u64) -> Self {
         let existing_dir = data_dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
         // The types differ between platforms.

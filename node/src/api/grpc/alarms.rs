@@ -12,8 +12,8 @@ use crate::{
     raft::{consistency::poll, replica::Replica},
 };
 
-/// Compares a store that this node has set aside with the current fleet state. An empty `store_name` selects the newest
-/// store.
+/// Lists lost changes by comparing a Raft store that this node archived with the current fleet state. An empty
+/// `store_name` selects the newest archived store.
 pub(super) async fn lost_changes(
     shared: &NodeContext,
     replica: &Replica,
@@ -58,7 +58,7 @@ fn read_error(node: &str, error: &dyn std::error::Error) -> Status {
     )
 }
 
-/// Makes this node set its store aside and join the cluster that has a leader.
+/// Makes this node archive its Raft store and rejoin the cluster that has a leader.
 pub(super) async fn rejoin(
     shared: &NodeContext,
     request: v1::RejoinRequest,

@@ -18,7 +18,7 @@ use crate::{
     security::teams::Scope,
 };
 
-/// Returns the change that applies the apps, if the caller may apply all of them.
+/// Builds the fleet change that applies the given app specs, if the caller is authorized to apply all of them.
 pub(super) fn admit(caller: &CallerContext, apps: Vec<v1::AppChange>) -> Result<Change, Status> {
     let changes = parse_changes(apps)?;
     let specs: Vec<_> = changes.iter().map(|(spec, _)| spec).collect();
@@ -142,7 +142,8 @@ impl<'a> Placer<'a> {
         self.place_preferring(spec, BTreeSet::new())
     }
 
-    /// Like [`Self::place`]; an app that is on no node yet goes to the `preferred` nodes first.
+    /// Chooses nodes for an app like [`Self::place`], but an app that is on no node yet goes to the `preferred` nodes
+    /// first.
     pub(super) fn place_preferring(
         &mut self,
         spec: &AppSpec,

@@ -45,7 +45,7 @@ impl Certificates for Service {
         Ok(Response::new(v1::ImportCertificateReply { certificate: listed.certificates.pop(), warnings }))
     }
 
-    /// Served from this node's applied state, unless its disk has failed.
+    /// Lists the fleet's certificates from this node's applied state, unless its disk has failed.
     async fn list_certificates(
         &self,
         request: Request<v1::ListCertificatesRequest>,

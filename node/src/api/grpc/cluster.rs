@@ -34,7 +34,7 @@ use crate::{
 /// Default time after `cluster init` during which the nodes configured on the first node may join: long enough to start
 /// them manually.
 const JOIN_WINDOW: Duration = Duration::from_secs(600);
-/// Maximum lifetime of an invitation that admits nodes by host.
+/// Maximum lifetime of an invitation that lets nodes on the listed hosts join the cluster.
 const HOST_INVITATION_TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 /// How long the response to a join or an enrolment waits for this node to apply the log entry, so that the node can
 /// serve the client's next command. The call succeeds even if this times out.
@@ -142,8 +142,8 @@ impl Cluster for Service {
 
     type BackupStream = Pin<Box<dyn Stream<Item = Result<v1::BackupPart, Status>> + Send>>;
 
-    /// Forwards to the leader, which has the latest state. Without a leader this node backs up its own applied state,
-    /// and marks the file accordingly.
+    /// Creates a cluster backup on the leader, which has the latest state. Without a leader, this node backs up its own
+    /// applied state and marks the file accordingly.
     async fn backup(
         &self,
         request: Request<v1::BackupRequest>,
@@ -221,12 +221,13 @@ impl Cluster for Service {
         Ok(Response::new(v1::RecoverReply { cluster_id: identity.cluster.0, ..preview }))
     }
 
-    /// Makes this node rejoin, so the call is never forwarded.
+    /// Makes this node rejoin the cluster. The call is never forwarded to the leader.
     async fn rejoin(&self, request: Request<v1::RejoinRequest>) -> Result<Response<v1::RejoinReply>, Status> {
         alarms::rejoin(&self.shared, request.into_inner()).await.map(Response::new)
     }
 
-    /// Forwards the call to the node that holds the store.
+    /// Lists the changes that exist only in an archived Raft store. The call is forwarded to the node that holds that
+    /// store.
     async fn list_lost_changes(
         &self,
         request: Request<v1::ListLostChangesRequest>,
@@ -333,7 +334,7 @@ impl Cluster for Service {
 
     type WatchAuditStream = Pin<Box<dyn Stream<Item = Result<v1::AuditReply, Status>> + Send>>;
 
-    /// Served from this node's applied state.
+    /// Streams audit log entries from this node's applied state.
     async fn watch_audit(
         &self,
         request: Request<v1::WatchAuditRequest>,

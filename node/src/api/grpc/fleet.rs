@@ -31,7 +31,7 @@ pub(super) struct Service {
     pub(super) shared: NodeContext,
 }
 
-/// How long a read waits for the leader before this node serves it locally, with less detail.
+/// How long a read request waits for the leader before this node serves it from local state, with less detail.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
 type RpcResult<T> = Result<Response<T>, Status>;
@@ -187,8 +187,8 @@ impl fleet_server::Fleet for Service {
         rollout.map(Response::new).ok_or_else(|| rejected(&Rejection::NoSuchApp { app }))
     }
 
-    /// Forwards to the leader, which has the node reports. Falls back to local state if the leader does not respond in
-    /// time.
+    /// Lists apps by forwarding the call to the leader, which has the node reports. Falls back to local state if the
+    /// leader does not respond in time.
     async fn list_apps(&self, request: Request<v1::ListAppsRequest>) -> RpcResult<v1::ListAppsReply> {
         let caller = CallerContext::new(self.shared.control_plane()?, &request);
         if let Ok(Leader::Other(channel)) = forward::leader(&caller, &request) {
@@ -287,7 +287,8 @@ impl fleet_server::Fleet for Service {
 
     type WatchEventsStream = Pin<Box<dyn Stream<Item = Result<v1::EventsReply, Status>> + Send>>;
 
-    /// Forwards to the leader, which sees events first. Without a leader, streams from this node's applied state.
+    /// Streams fleet events from the leader, which has them first. Without a leader, streams them from this node's
+    /// applied state.
     async fn watch_events(
         &self,
         request: Request<v1::WatchEventsRequest>,
@@ -311,7 +312,7 @@ impl fleet_server::Fleet for Service {
 
     type WatchLogsStream = Pin<Box<dyn Stream<Item = Result<v1::LogsReply, Status>> + Send>>;
 
-    /// Each node has its own access log. The node that receives the call merges the logs of all nodes.
+    /// Streams access logs. Each node has its own log, so the node that receives the call merges the logs of all nodes.
     async fn watch_logs(
         &self,
         request: Request<v1::WatchLogsRequest>,
@@ -326,7 +327,8 @@ impl fleet_server::Fleet for Service {
 
     type WatchTrafficStream = Pin<Box<dyn Stream<Item = Result<v1::TrafficReply, Status>> + Send>>;
 
-    /// Each node has its own traffic counters. The node that receives the call sums those of all nodes.
+    /// Streams traffic statistics. Each node has its own counters, so the node that receives the call sums those of all
+    /// nodes.
     async fn watch_traffic(
         &self,
         request: Request<v1::WatchTrafficRequest>,

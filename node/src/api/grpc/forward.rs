@@ -35,8 +35,8 @@ pub(super) fn leader_for_stream<T>(replica: &Replica, request: &Request<T>) -> R
     leader_on(PeerChannel::for_watch(), replica, request)
 }
 
-/// Returns the leader for a read that nodes usually serve themselves, if this node's disk has failed. Such a node
-/// applies no changes, and after a restart it has only its own assignments.
+/// Returns the leader to forward a normally local read to, if this node's disk has failed. Such a node applies no
+/// changes, and after a restart it has only its own assignments.
 pub(super) fn leader_for_stale_read<T>(replica: &Replica, request: &Request<T>) -> Option<Channel> {
     match leader(replica, request) {
         Ok(Leader::Other(channel)) if replica.disk().is_unwritable => Some(channel),

@@ -30,19 +30,20 @@ use crate::{
 
 /// How long records are buffered, so that records from different nodes can be sorted by time.
 const REORDER_WINDOW: Duration = Duration::from_millis(300);
-/// How long a node may take to respond and send its backlog. After that the stream continues without waiting for it.
+/// How long a node may take to respond and send its past log records. After that, the merged log stream continues
+/// without waiting for it.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long to keep reading after the backlog when not following: a worker may hold newer records for up to one tick of
-/// its clock.
+/// How long to keep reading after the past log records have been sent, if the request does not follow the log: a worker
+/// may buffer newer records for up to one timer tick.
 const FLUSH_GRACE: Duration = Duration::from_millis(250);
-/// Maximum number of buffered records. The oldest are dropped first.
+/// Maximum number of buffered log records. The oldest are dropped first.
 const BUFFERED_MAX: usize = 100_000;
-/// Maximum number of records in one message.
+/// Maximum number of log records in one gRPC message.
 const RECORDS_MAX: usize = 1000;
 /// Maximum number of messages from nodes that can be queued for the caller.
 const CHANNEL_CAPACITY: usize = 16;
 
-/// Streams only this node's records, for the node that merges the logs.
+/// Streams only this node's log records, to the node that merges the logs of all nodes.
 pub(super) fn local(
     shared: &NodeContext,
     visibility: Visibility,
@@ -93,7 +94,7 @@ impl RateLimiter {
         Self { max: usize::try_from(max).unwrap_or(usize::MAX), window_start: Instant::now(), passed: 0 }
     }
 
-    /// Drops the records that exceed the limit, and returns how many were dropped.
+    /// Drops the log records that exceed the rate limit, and returns how many were dropped.
     fn limit(&mut self, records: &mut Vec<LogRecord>, now: Instant) -> u64 {
         if self.max == 0 {
             return 0;
@@ -165,7 +166,7 @@ fn matches_filters(request: &WatchLogsRequest, record: &LogRecord) -> bool {
     }
 }
 
-/// Streams the records of all requested nodes, ordered by time.
+/// Streams the log records of all requested nodes, ordered by time.
 pub(super) fn merged(
     shared: &NodeContext,
     replica: &Arc<Replica>,
@@ -244,8 +245,8 @@ pub(super) fn merged(
     Ok(futures_util::stream::unfold(merging, MergedLogStream::next))
 }
 
-/// Narrows `since_ms` to the time after the caller's last record (`after_us`). Nodes are sent an age, which each
-/// applies to its own clock. Performs no I/O.
+/// Narrows a log request's `since_ms` to the time after the last record that the caller received (`after_us`). The
+/// result is a relative age, which each node applies to its own clock. Performs no I/O.
 fn since_after(request: &WatchLogsRequest, now_us: u64) -> WatchLogsRequest {
     let age_ms = now_us.saturating_sub(request.after_us).div_ceil(1000);
     let since_ms = match (request.after_us, request.since_ms) {
@@ -255,7 +256,7 @@ fn since_after(request: &WatchLogsRequest, now_us: u64) -> WatchLogsRequest {
     WatchLogsRequest { since_ms, ..request.clone() }
 }
 
-/// Relays the records of another node to `sender`, or the reason why they are unavailable.
+/// Relays another node's log records to `sender`, or the reason why they are unavailable.
 async fn stream_from_node(
     replica: Arc<Replica>,
     node: NodeId,
@@ -299,13 +300,14 @@ async fn stream_from_node(
 
 struct MergedLogStream {
     inbox: mpsc::Receiver<LogsReply>,
-    /// Time of the last record that the caller has already.
+    /// Timestamp of the last log record that the caller has already received, in microseconds.
     after_us: u64,
-    /// The tasks that read from the nodes. They are aborted when the stream is dropped.
+    /// The tasks that read log records from the nodes. They are aborted when the merged stream is dropped.
     _tasks: JoinSet<()>,
-    /// Number of sources that have not sent their whole backlog yet; `usize::MAX` if the request does not follow the log.
+    /// Number of nodes that have not sent all their past log records yet; `usize::MAX` if the request does not follow
+    /// the log.
     pending_sources: usize,
-    /// When to stop waiting for the pending sources.
+    /// When to stop waiting for nodes that have not sent all their past log records.
     deadline: Instant,
     tick: Interval,
     buffer: LogsReply,

@@ -66,8 +66,8 @@ pub(super) fn digest(text: &str) -> Result<ModuleDigest, Status> {
     text.parse().map_err(invalid_module)
 }
 
-/// Restores the modules that the apps of a backup use. A failure is only logged here; the affected apps then fail to
-/// restore.
+/// Restores the WebAssembly modules that the apps of a backup use. A failure is only logged here; the affected apps
+/// then fail to restore.
 pub(super) async fn restore(replica: &Replica, backup: &Fleet) {
     let named = backup.referenced_modules();
     for (digest, module) in backup.modules.iter().filter(|(digest, _)| named.contains(*digest)) {
@@ -93,7 +93,7 @@ async fn restore_parts(replica: &Replica, digest: ModuleDigest, module: &Module)
     replica.propose(None, change).await?.map(drop).map_err(|rejection| rejected(&rejection))
 }
 
-/// Stores one part of a module. Individual parts are not recorded in the audit log.
+/// Stores one chunk of a WebAssembly module upload. Individual chunks are not recorded in the audit log.
 async fn add_part(
     replica: &Replica,
     digest: ModuleDigest,
@@ -104,8 +104,8 @@ async fn add_part(
     replica.propose(None, change).await?.map(drop).map_err(|rejection| rejected(&rejection))
 }
 
-/// Extends the retention of a module, because an app that uses it is about to be applied. Returns false if it has just
-/// been removed.
+/// Extends the retention of a WebAssembly module, because an app that uses it is about to be applied. Returns false if
+/// the module has just been removed.
 async fn retain(replica: &Replica, digest: ModuleDigest, module: &Module) -> Result<bool, Status> {
     // A recently requested module is retained long enough already, which saves a log entry.
     if replica.now().since(module.since) < MODULE_KEPT_FOR / 4 {

@@ -30,7 +30,7 @@ struct PeerState {
 enum OwnVote {
     None,
     Counts,
-    /// This node is a voter with an outdated store.
+    /// This node is a Raft voter, but its Raft store is out of date.
     Stale,
 }
 
@@ -126,7 +126,8 @@ mod tests {
 
     #[test]
     fn only_the_most_up_to_date_node_of_a_minority_may_recover_the_cluster() {
-        /// Whether the peer is a voter and, if it responds, its last log index and whether it has a leader.
+        /// A peer in a cluster recovery test case: whether it is a voter and, if it responds, its last log index and
+        /// whether it has a leader.
         type PeerCase = (bool, Option<(u64, bool)>);
         let check = |others: &[PeerCase], expected: Option<&str>| {
             let other = |(number, (is_voter, says)): (usize, &PeerCase)| PeerState {

@@ -32,7 +32,7 @@ const CONCURRENT_PUTS: usize = 64;
 /// Maximum number of warnings in a reply, which must fit into one gRPC message. A final warning counts the omitted ones.
 const WARNINGS_MAX: usize = 1_000;
 
-/// A restore request with all its parts.
+/// A complete request to restore a backup, assembled from its uploaded chunks.
 #[derive(Default)]
 pub(super) struct Upload {
     file: Vec<u8>,
@@ -113,7 +113,8 @@ fn head(fleet: &Fleet, node: String, is_leader: bool) -> v1::BackupHead {
     }
 }
 
-/// Restores a backup, on the leader. Changes made before an error stay, and the same request continues from there.
+/// Restores a backup, on the leader. Changes made before an error are kept, and repeating the request resumes the
+/// restore.
 pub(super) async fn restore(caller: &CallerContext, upload: Upload) -> Result<v1::RestoreReply, Status> {
     let (credentials, fleet, dry_run) = (caller.credentials.clone(), caller.fleet(), upload.dry_run);
     let (head, saved, keyring) = run_blocking(move || open(&credentials, &fleet, &upload)).await?;
@@ -205,7 +206,7 @@ fn build_plan(control: &ControlPlane, saved: &Fleet, keyring: &Keyring, dry_run:
     plan::plan(&fleet, saved, keyring, Clocks { fleet: replica.now(), wall: clock::now() }, place)
 }
 
-/// Proposes the changes of the plan in their order, and records the results in it.
+/// Proposes the changes of a restore plan in order, and records their results in the plan.
 async fn execute(caller: &CallerContext, plan: &mut Plan) -> Result<(), Status> {
     let is_put = |change: &Change| {
         matches!(

@@ -19,7 +19,7 @@ use crate::{
 
 /// How long a peer may take to send its traffic history. After that, the reply is sent without that peer's traffic.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How much later a step may end on another node because of clock skew.
+/// How much later a traffic sampling interval may end on another node because of clock skew.
 const CLOCK_SKEW_ALLOWANCE: Duration = Duration::from_millis(500);
 
 struct TrafficWatch {
@@ -62,7 +62,7 @@ pub(super) fn aggregate(
 }
 
 impl TrafficWatch {
-    /// Sums the traffic of all nodes for the steps that have ended since the last reply.
+    /// Sums the traffic of all nodes for the sampling intervals that have ended since the last reply.
     async fn collect(&self) -> TrafficReply {
         let after = self.request.get_ref().after;
         let local_reply = local(&self.shared, &self.request);

@@ -21,7 +21,8 @@ use crate::{
     security::teams::Visibility,
 };
 
-/// How often a watch is refreshed without a notification, because the ages in `waiting` change over time.
+/// How often a watch stream is refreshed without a change notification, because the elapsed times in its `waiting`
+/// field keep changing.
 const WATCH_REFRESH: Duration = Duration::from_secs(1);
 /// Minimum time between two polls of an unchanged rollout. Every rollout step of any other app also wakes the watcher.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -71,7 +72,8 @@ impl ExportWatch {
         }
     }
 
-    /// Renders the export. Returns `None` until this leader has received reports from all nodes.
+    /// Renders the configuration for an external load balancer. Returns `None` until this leader has received reports
+    /// from all nodes.
     fn export(&self, services: &Services) -> Option<Export> {
         use v1::export_request::Format;
         let selected = services.for_apps(&self.apps);

@@ -17,7 +17,7 @@ const FORWARDING_HEADERS: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-i
 pub(super) enum RequestSource<'a> {
     /// The bearer token from the `Authorization` header. Other websites cannot know it.
     Token(&'a str),
-    /// The request comes from the connection's peer itself.
+    /// The HTTP request comes from the connection's peer itself: it is neither forwarded by a proxy nor cross-site.
     Direct,
     /// The request may be forged or was forwarded by a proxy, so the connection does not identify the caller.
     Indirect,

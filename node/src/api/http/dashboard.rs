@@ -8,7 +8,7 @@ const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// The URL path, content type and content of each file.
+/// The URL path, content type and content of each static file of the dashboard.
 const FILES: [(&str, &str, &str); 13] = [
     ("/", "text/html; charset=utf-8", include_str!("dashboard/index.html")),
     ("/dashboard/style.css", "text/css; charset=utf-8", include_str!("dashboard/style.css")),

@@ -18,7 +18,7 @@ static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(flotilla_api::DESCRIPTORS).expect("the generated descriptor set is valid")
 });
 
-/// The `bytes` fields that contain JSON.
+/// The protobuf `bytes` fields that contain JSON.
 const JSON_FIELDS: [&str; 4] = [
     "flotilla.v1.AppChange.spec",
     "flotilla.v1.AppDescription.spec",

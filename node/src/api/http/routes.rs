@@ -25,24 +25,25 @@ pub(crate) enum HttpMethod {
 /// How the response messages of a gRPC call become an HTTP response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ResponseMode {
-    /// There is one message. An event stream sends it again after every change.
+    /// The gRPC call returns one message. As server-sent events, the message is sent again after every change.
     Single,
     /// Each message of the response stream is a full snapshot that replaces the previous one.
     Latest,
-    /// Each message adds to the previous ones. An event stream sets the request field `follow` to receive new messages.
+    /// Each gRPC response message adds to the previous ones. For server-sent events, the request field `follow` is set
+    /// to receive new messages.
     Incremental { follow: &'static str, cursor: Cursor },
-    /// The messages are the chunks of a file.
+    /// The gRPC response messages are the chunks of a file download.
     File,
 }
 
 /// How a client resumes an interrupted event stream. `after` names the request field that takes the position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cursor {
-    /// No position is needed, because every message replaces the previous ones.
+    /// The event stream needs no resume position, because every message replaces the previous ones.
     None,
-    /// The position is the log index in the message.
+    /// The event stream resumes from the Raft log index in the last message.
     Index { after: &'static str },
-    /// The position is the time of the last record, in microseconds since the Unix epoch.
+    /// The event stream resumes from the time of the last log record, in microseconds since the Unix epoch.
     Time { after: &'static str },
 }
 
@@ -168,7 +169,7 @@ pub(crate) enum RouteError {
     MethodNotAllowed(Vec<&'static str>),
 }
 
-/// Paths of released versions that still work, each with its current path.
+/// HTTP API paths from earlier releases that are still accepted, each with its current path.
 pub(crate) const RENAMED_PATHS: [(&str, &str); 1] = [("/v1/authority", "/v1/ca")];
 
 pub(crate) fn find(http_method: &str, path: &str) -> Result<RouteMatch, RouteError> {

@@ -26,7 +26,7 @@ use crate::api::auth::AuthenticatedCaller;
 
 /// The id of the final event of a stream.
 const END: &str = "end";
-/// How long a client waits before it reconnects.
+/// How long a client of server-sent events waits before it reconnects.
 const RETRY: Duration = Duration::from_secs(1);
 /// Minimum time between two polls of a method that does not stream changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -139,7 +139,8 @@ fn format_cursors(cursors: &BTreeMap<usize, u64>) -> String {
 }
 
 impl Subscription {
-    /// Makes the request follow new messages after the event id `last`, which is empty for a new client.
+    /// Modifies the gRPC request to stream the messages after the server-sent event id `last`, which is empty for a new
+    /// client.
     fn resume_after(&mut self, last: &str) -> Result<(), json::DecodeError> {
         let ResponseMode::Incremental { follow, cursor } = self.matched.route.response_mode else {
             return Ok(());
@@ -167,7 +168,7 @@ enum Payload {
 }
 
 enum WatchState {
-    /// The call starts at this time.
+    /// The subscription's gRPC call is scheduled to start at the given time.
     StartAt(Instant),
     Active(Box<Streaming<Bytes>>),
     Finished,
@@ -178,7 +179,7 @@ struct Watcher {
     subscription: Subscription,
     caller: AuthenticatedCaller,
     state: WatchState,
-    /// Whether to restart the call from the last position when it fails or ends.
+    /// Whether to restart the subscription's gRPC call from the last resume position when it fails or ends.
     should_restart: bool,
     /// The last message received, to skip unchanged poll results.
     last_message: Option<Bytes>,

@@ -55,7 +55,7 @@ impl Scenario {
         }
     }
 
-    /// Completes a rollout in one step, because rollouts are not tested here.
+    /// Completes the test app's rollout in one step, because rollouts are not tested here.
     fn roll_out(&mut self) {
         let (generation, rollout) = self.log.fleet.newest_rollout(&app("web")).unwrap();
         let left = rollout.steps.iter().filter(|(_, step)| **step != flotilla_raft_store::Step::Done);

@@ -10,10 +10,7 @@ use bytes::Bytes;
 use http::{Request, header};
 use http_body_util::Empty;
 use serde::Deserialize;
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
-};
+use tokio::net::TcpStream;
 
 use crate::{
     balancer::status::{ObservedState, Server},

@@ -43,7 +43,7 @@ pub(super) struct StreamState {
     unacked: VecDeque<SentResponse>,
     /// The last acknowledged version of each service; `None` if there is none yet.
     pub(super) acked: BTreeMap<String, Option<Arc<Service>>>,
-    /// Sequence number of the last acknowledged response.
+    /// Sequence number of the last xDS response that the client has acknowledged.
     last_acked: u64,
     /// Services whose last version the client has rejected with a NACK, with its error message.
     nacked: BTreeMap<String, String>,

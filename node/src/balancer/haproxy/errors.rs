@@ -25,7 +25,8 @@ pub(super) struct CommandError {
 }
 
 impl CommandError {
-    /// Returns the command's backend, from the third word of `set server BACKEND/SERVER …` and similar commands.
+    /// Returns the HAProxy backend that the failed command refers to, taken from the third word of `set server
+    /// BACKEND/SERVER …` and similar commands.
     pub(super) fn backend(&self) -> &str {
         backend(&self.command)
     }
@@ -41,8 +42,8 @@ fn backend(command: &str) -> &str {
     server.split_once('/').map_or(server, |(backend, _)| backend)
 }
 
-/// Returns the failed commands of one line, with their responses. Each response ends with an empty line, except after a
-/// rejected `add server`, where HAProxy omits it.
+/// Returns the commands that failed in one line sent to HAProxy's runtime API, with their responses. Each response ends
+/// with an empty line, except after a rejected `add server`, where HAProxy omits it.
 pub(super) fn parse(commands: &[String], responses: &str) -> Vec<CommandError> {
     let mut failures = Vec::new();
     let mut lines = responses.lines().peekable();
@@ -62,7 +63,7 @@ pub(super) fn parse(commands: &[String], responses: &str) -> Vec<CommandError> {
     failures
 }
 
-/// Describes the errors, with one line per cause, however many servers are affected.
+/// Describes failed HAProxy commands, with one line per cause, however many servers are affected.
 pub(super) fn problems(failures: &[CommandError]) -> Vec<String> {
     let mut problems: Vec<String> = Vec::new();
     for failure in failures {
@@ -99,7 +100,8 @@ pub(super) fn is_unexplained(failures: &[CommandError], command: &str) -> bool {
 mod tests {
     use super::*;
 
-    /// The responses are from HAProxy 2.6.12 and 3.5.
+    /// Checks that error responses, as returned by HAProxy 2.6.12 and 3.5, are matched to the commands that caused
+    /// them.
     #[test]
     fn haproxy_errors_are_matched_to_their_commands() {
         let commands = ["set server web/s1 addr 127.0.0.5 port 8080", "set server web/s1 state ready"];

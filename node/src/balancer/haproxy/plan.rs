@@ -51,7 +51,7 @@ pub(super) fn plan(
     plan
 }
 
-/// Everything that the servers of a backend share.
+/// The settings that all servers of one HAProxy backend share.
 struct Backend<'a> {
     settings: &'a Haproxy,
     name: &'a str,
@@ -131,9 +131,9 @@ impl Backend<'_> {
         }
     }
 
-    /// Removes and returns the endpoint's server from `free`: the one with its address, or with its node's name. A
-    /// server that was added with a different PROXY protocol setting does not match, and is deleted after its
-    /// replacement has been added.
+    /// Finds the HAProxy server that has an endpoint's address or its node's name, and removes it from `free`, the list
+    /// of unmatched servers. A server that was added with a different PROXY protocol setting does not match, and is
+    /// deleted after its replacement has been added.
     fn take_server<'a>(&self, free: &mut Vec<&'a Server>, endpoint: &Endpoint) -> Option<&'a Server> {
         let [name, other] = [self.sends_proxy_header, !self.sends_proxy_header]
             .map(|sends| self.dynamic_server_name(endpoint, sends));

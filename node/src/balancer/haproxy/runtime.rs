@@ -14,14 +14,15 @@ use tokio::{
 const LINE_BYTES_MAX: usize = 8 << 10;
 /// Maximum response size, in bytes. The state of 100,000 servers takes about half of this.
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
-/// How long connecting may take.
+/// Timeout for connecting to HAProxy's runtime API.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time between two reads of a response. A busy or distant HAProxy sends its response in parts.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for the whole exchange, including connecting.
+/// Timeout for a whole request to HAProxy's runtime API, from connecting to the end of the response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// Sends a line and returns the response. `address` is `host:port`, or the path of a Unix socket.
+/// Sends a line of commands to HAProxy's runtime API and returns the response. `address` is `host:port`, or the path of
+/// a Unix socket.
 pub(super) async fn exchange(address: &str, line: &str) -> Result<String, String> {
     let response = async {
         match address.starts_with('/') {

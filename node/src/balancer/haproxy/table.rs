@@ -13,7 +13,7 @@ pub(super) struct Server {
     /// Address of the server; `None` if HAProxy has not resolved its name.
     pub(super) address: Option<IpAddr>,
     pub(super) port: u16,
-    /// The weight that was set; an agent check may make the effective one lower.
+    /// The weight that was set for the HAProxy server; an agent check may make the effective weight lower.
     pub(super) weight: u32,
     /// The weight in HAProxy's configuration file.
     pub(super) initial_weight: u32,
@@ -43,8 +43,9 @@ impl Server {
     }
 }
 
-/// Parses the table. The first line is the format version, and the second has the column names, to which later HAProxy
-/// versions add. The final empty line is required, so that a truncated table is not mistaken for a complete one.
+/// Parses the output of HAProxy's `show servers state`. The first line is the format version, and the second has the
+/// column names, which later HAProxy versions extend. The final empty line is required, so that truncated output is not
+/// mistaken for a complete table.
 pub(super) fn parse(text: &str) -> Result<Backends, String> {
     let mut lines = text.lines();
     match lines.next() {
@@ -97,7 +98,7 @@ pub(super) fn parse(text: &str) -> Result<Backends, String> {
 mod tests {
     use super::*;
 
-    /// The columns are those of HAProxy 2.6.12.
+    /// The header of `show servers state` output, with the columns of HAProxy 2.6.12.
     const HEADER: &str = "1\n# be_id be_name srv_id srv_name srv_addr srv_op_state srv_admin_state srv_uweight srv_iweight srv_time_since_last_change srv_check_status srv_check_result srv_check_health srv_check_state srv_agent_state bk_f_forced_id srv_f_forced_id srv_fqdn srv_port srvrecord srv_use_ssl srv_check_port srv_check_addr srv_agent_addr srv_agent_port\n";
 
     #[test]

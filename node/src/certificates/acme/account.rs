@@ -19,7 +19,7 @@ use crate::security::Credentials;
 /// An ACME account that is ready to send requests.
 #[derive(Clone)]
 pub(super) struct AccountSession {
-    /// The fleet's issuer record at the time when the account was loaded or created.
+    /// The fleet's ACME issuer settings at the time when the ACME account was loaded or created.
     issuer: Arc<Issuer>,
     pub(super) account: Account,
     stored: StoredAccount,
@@ -132,8 +132,8 @@ impl AcmeClient {
         Ok(())
     }
 
-    /// Checks whether a failure was caused by an invalid account, and if so discards the account. The next order then
-    /// creates a new one.
+    /// Discards the ACME account if a failed request was caused by the account being invalid. The next order then
+    /// creates a new account.
     pub(super) async fn check_account(&self, session: &AccountSession, failure: Failure) -> Failure {
         let is_invalid = match failure.cause {
             Cause::AccountInvalid => true,

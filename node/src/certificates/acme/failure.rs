@@ -20,7 +20,7 @@ pub(in crate::certificates) enum Cause {
     /// The CA is unreachable or busy, or a local operation failed. An open order can be resumed.
     Temporary,
     RateLimited,
-    /// The CA rejected the order, or validation failed.
+    /// The CA rejected the ACME order, or validation of a challenge failed.
     Rejected,
     /// The CA rejected a request as unauthorized, possibly because the account is invalid.
     Unauthorized,

@@ -22,7 +22,7 @@ use crate::{
     telemetry::metrics,
 };
 
-/// How often the CA is polled, and for how long.
+/// How often the ACME server is polled for the status of an order, and for how long.
 const POLL_POLICY: RetryPolicy = RetryPolicy::new()
     .initial_delay(Duration::from_millis(250))
     .backoff(1.5)
@@ -30,7 +30,7 @@ const POLL_POLICY: RetryPolicy = RetryPolicy::new()
 /// How long to wait for all nodes to serve the challenge response. Validation then proceeds anyway, since the CA may
 /// reach a node that is ready.
 const NODES_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often balancers are checked while an order waits for them.
+/// Polling interval while an ACME order waits for load balancers to forward the challenge port.
 const BALANCER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl AcmeClient {

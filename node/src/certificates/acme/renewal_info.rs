@@ -10,11 +10,12 @@ use tracing::debug;
 use super::{AcmeClient, Cause, Failure};
 use crate::certificates::timestamp;
 
-/// Delay before the next poll if the CA has no renewal information (RFC 9773 §4.3.3). The shorter delay below applies
-/// if the CA was unreachable.
+/// Delay before polling for ACME renewal information again if the CA has none (RFC 9773 §4.3.3). If the CA was
+/// unreachable, the shorter `POLL_AFTER_TEMPORARY_ERROR` applies.
 const POLL_AFTER_ERROR: Duration = Duration::from_secs(6 * 3600);
 const POLL_AFTER_TEMPORARY_ERROR: Duration = Duration::from_secs(15 * 60);
-/// Minimum and maximum delay between polls. The CA's `Retry-After` is clamped to this range.
+/// Minimum and maximum delay between polls for ACME renewal information. The CA's `Retry-After` is clamped to this
+/// range.
 const POLL_INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(24 * 3600));
 
 pub(in crate::certificates) struct RenewalInfo {

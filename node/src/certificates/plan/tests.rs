@@ -32,7 +32,7 @@ fn open_order() -> Order {
     Order { open: Some(open), ..Order::default() }
 }
 
-/// A test case: a fleet whose certificates were all stored at the start of its clock.
+/// A certificate planning test case: a fleet whose certificates were all stored at time zero of the fleet clock.
 #[derive(Default)]
 struct Case {
     fleet: Fleet,

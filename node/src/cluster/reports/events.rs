@@ -29,7 +29,8 @@ const EVENTS_MAX: usize = 256;
 pub(super) struct EventDetector {
     pub(super) pending: Vec<Transition>,
     last_event_at: BTreeMap<(NodeId, AppName), Instant>,
-    /// For each generation with a change that is delayed by rate limiting, the report to compare the next one against.
+    /// For each generation whose change event is delayed by rate limiting, the earlier report against which the node's
+    /// next report is compared.
     deferred: BTreeMap<(NodeId, Key), Arc<GenerationReport>>,
 }
 

@@ -15,11 +15,12 @@ use imbl::OrdMap;
 
 use super::{LivenessSets, NodeRanker, PortLoads, is_eligible};
 
-/// Maximum number of concurrent moves, so that a large part of the fleet does not drain at once.
+/// Maximum number of apps that rebalancing moves between nodes at the same time, so that a large part of the fleet does
+/// not drain at once.
 const MOVES_MAX: usize = 16;
 
-/// Returns the moves to make now; none while an earlier move is in progress. Moves with the greatest gain are chosen
-/// first, which avoids unnecessary moves.
+/// Returns the moves of apps between nodes that rebalance the fleet; none while an earlier move is in progress. Moves
+/// that improve the balance most are chosen first, which avoids unnecessary moves.
 pub(crate) fn rebalance(fleet: &Fleet, nodes: LivenessSets<'_>) -> Vec<Transition> {
     let mut loads = PortLoads::of(fleet);
     let mut movable = Vec::new();
@@ -54,7 +55,8 @@ pub(crate) fn rebalance(fleet: &Fleet, nodes: LivenessSets<'_>) -> Vec<Transitio
 struct Move {
     from: NodeId,
     to: NodeId,
-    /// Compared in order: whether the zone spread improves, then the load difference between the two nodes.
+    /// The benefit of moving an app to another node, compared in order: whether the spread across zones improves, then
+    /// the load difference between the two nodes.
     gain: (bool, u64),
 }
 

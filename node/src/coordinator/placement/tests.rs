@@ -334,7 +334,8 @@ proptest! {
     }
 }
 
-/// `cargo test -p flotilla-node --lib fifty_thousand -- --ignored --nocapture`
+/// Tests planning with 50,000 port assignments on one node. Run it with `cargo test -p flotilla-node --lib
+/// fifty_thousand -- --ignored --nocapture`.
 #[test]
 #[ignore = "benchmark"]
 #[expect(clippy::print_stderr, reason = "prints the measurements")]

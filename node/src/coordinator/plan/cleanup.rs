@@ -11,8 +11,8 @@ use crate::{
     coordinator::placement::{self, LivenessSets},
 };
 
-/// Removes generations from their nodes in three steps: drain, remove, forget. Each step starts once the node reports
-/// that the previous one is done.
+/// Removes old generations from their nodes in three steps: drain the generation, remove it from the node, and delete
+/// its assignment. Each step starts once the node reports that the previous one is done.
 pub(super) fn retire(view: &AppView<'_>, joins: &[Join], plan: &mut Plan) {
     for entry in view.assigned {
         // Never propose two commands for the same assignment at once: their order is undefined.

@@ -15,7 +15,7 @@ use crate::{
     coordinator::placement,
 };
 
-/// Maximum number of reasons that are listed; the rest are only counted.
+/// Maximum number of reasons listed for why a node's drain has not finished; the rest are only counted.
 const REASONS_SHOWN_MAX: usize = 3;
 
 enum DrainAction {

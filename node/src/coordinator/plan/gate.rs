@@ -35,8 +35,8 @@ const SILENCE_MIN: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Pass,
-    /// There are too few requests for a verdict. `is_idle` is true if the app has no traffic, so waiting for more is
-    /// useless.
+    /// There are too few requests to decide whether the new generation is healthy. `is_idle` is true if the app has no
+    /// traffic, so waiting for more is useless.
     TooFewSamples {
         sampled: u64,
         required: u64,
@@ -120,7 +120,8 @@ fn check_rejections(policy: &AbortOn, window: &BakeWindow) -> Option<String> {
     })
 }
 
-/// Number of rejected connections in excess of twice the baseline.
+/// Number of connections rejected during a rollout step in excess of twice the number expected from the rate before the
+/// step.
 fn excess_rejections(window: &BakeWindow) -> u64 {
     window.new.rejected.saturating_sub(Baseline::expected_count(window.baseline.rejected, window.age) * 2)
 }
@@ -142,7 +143,7 @@ fn check_silence(needed: u64, window: &BakeWindow) -> Option<String> {
     })
 }
 
-/// Summarizes a bake window for an event message, with all kinds of failures added up.
+/// Summarizes the traffic observed during a rollout step for an event message, with all kinds of failures added up.
 pub(super) fn summarize(window: &BakeWindow, from: GenerationId) -> String {
     let failures = |stats: &GenerationStats| stats.errors + stats.unreached + stats.resets;
     let failure_rate = |stats: &GenerationStats| percent(failures(stats), stats.requests);
@@ -159,7 +160,8 @@ pub(super) fn summarize(window: &BakeWindow, from: GenerationId) -> String {
     }
 }
 
-/// Whether `bad / n > error_percent + old_bad / total`, computed with integers.
+/// Whether the new generation's failure rate exceeds the old generation's by more than the policy's `error_percent`,
+/// computed with integers.
 fn exceeds(policy: &AbortOn, bad: u64, requests: u64, old_bad: u64, old_requests: u64) -> bool {
     let n = u128::from(requests.max(policy.min_requests.into()));
     let (old_bad, total) =
@@ -246,8 +248,8 @@ mod tests {
         check(make_stats(30, 6), make_stats(0, 0), "20.0 % of 30 requests were answered with 5xx");
     }
 
-    /// Builds a window of `seconds`. `baseline` holds the request rate, the minimum request rate and the rate of
-    /// rejected connections, each per second.
+    /// Builds the traffic counters for a rollout observation period of `seconds`. `baseline` holds the request rate,
+    /// the minimum request rate and the rate of rejected connections before the rollout, each per second.
     fn traffic(seconds: u64, (requests, rejected): (u64, u64), baseline: (u64, u64, u64)) -> BakeWindow {
         BakeWindow {
             age: Duration::from_secs(seconds),

@@ -23,12 +23,13 @@ pub(super) struct Join {
 }
 
 impl Join {
-    /// Whether the rollout must not end in this round, because the node may be about to join it.
+    /// Whether the node may be about to be added to the app's rollout, which therefore must not end in this planning
+    /// round.
     pub(super) fn is_imminent(&self) -> bool {
         matches!(self.next, Ok(_) | Err(WaitReason::NoReportYet))
     }
 
-    /// Whether this assigns the generation to the node.
+    /// Whether this planned step assigns `generation` to `node`.
     pub(super) fn assigns(&self, node: NodeId, generation: GenerationId) -> bool {
         self.next.is_ok() && (self.node, self.generation) == (node, generation)
     }
@@ -41,8 +42,8 @@ impl Join {
     }
 }
 
-/// Plans the joins for the rollout to `new`. There are none without a stable generation: a first rollout has no canary,
-/// and other nodes get the app when it completes.
+/// Plans which nodes are added to an app during its rollout to `new`. None are added without a stable generation: a
+/// first rollout has no canary, and other nodes get the app when it completes.
 pub(super) fn joins(view: &AppView<'_>, new: GenerationId, rollout: &Rollout) -> Vec<Join> {
     let Some(stable) = rollout.from.filter(|_| !rollout.state.is_finished()) else { return Vec::new() };
     let record = |generation| view.fleet.generation(view.name, generation);

@@ -20,21 +20,24 @@ use crate::{
     coordinator::pace,
 };
 
-/// Minimum interval between restarts of a bake, so that a flapping target causes few log entries.
+/// Minimum interval between restarts of a rollout step's observation period, so that a flapping target causes few Raft
+/// log entries.
 const BAKE_RESTART_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum length of a step with too few requests, as a multiple of the bake time. After that the gate decides on the
-/// requests seen so far, so that a rollout with little traffic also finishes.
+/// Maximum length of a rollout step with too few requests, as a multiple of its observation period. After that the step
+/// is evaluated on the requests seen so far, so that a rollout with little traffic also finishes.
 const BAKES_MAX: u32 = 3;
-/// Minimum bake time before a lack of traffic fails a rollout. Nodes report their counters about once per second, so in
-/// a shorter bake the last report may simply be older than the traffic.
+/// Minimum observation period of a rollout step for a lack of traffic to fail the rollout. Nodes report their counters
+/// about once per second, so in a shorter period the last report may simply be older than the traffic.
 const SILENT_BAKE_MIN: Duration = Duration::from_secs(3);
-/// Delay before `Ready` is recorded for a node. A node that can start shifting sooner skips that log entry.
+/// Delay before a node's `Ready` rollout step is written to the Raft log. A node that can start shifting traffic sooner
+/// skips that log entry.
 const READY_RECORD_DELAY: Duration = Duration::from_millis(250);
 
 /// The next action of a rollout on one node.
 enum NodeAction {
     Step(Step),
-    /// The node has passed the bake at this traffic share. `observation` summarizes the traffic, if the gate was evaluated.
+    /// The node has passed the rollout's observation period at its current traffic share. `observation` summarizes the
+    /// traffic, if it was checked against the abort thresholds.
     Passed {
         percent: u8,
         observation: Option<String>,
@@ -52,13 +55,15 @@ struct ActiveRollout<'a> {
     generation: GenerationId,
     record: &'a Generation,
     rollout: &'a Rollout,
-    /// See [`pace::is_expedited`].
+    /// Whether the rollout waits only for readiness, without canary steps, observation periods or manual promotion. See
+    /// [`pace::is_expedited`].
     is_expedited: bool,
-    /// Whether another node is about to get the app.
+    /// Whether the app is about to be assigned to an additional node, which the rollout must wait for.
     awaits_join: bool,
 }
 
-/// An app that will serve a host which this app gives up, with its newest rollout.
+/// Another app that takes over a host name from the app being rolled out, together with that other app's newest
+/// rollout.
 struct NextOwner<'a> {
     app: AppName,
     host: String,
@@ -279,13 +284,14 @@ impl ActiveRollout<'_> {
         Some(format!("the rollout of app `{app}`, which was to take over the host `{host}`, failed"))
     }
 
-    /// Whether each step has a bake, during which the gate is evaluated.
+    /// Whether each rollout step has an observation period, during which traffic is checked against the abort
+    /// thresholds.
     fn has_bake(&self) -> bool {
         !self.is_expedited && self.rollout.from.is_some() && !self.record.spec.rollout.min_healthy.is_zero()
     }
 
-    /// Returns the next action for a baking node. Only the bake time that this leader has observed counts. With too few
-    /// requests the bake is extended, unless the app has no traffic at all.
+    /// Returns the next action for a node whose rollout step is in its observation period. Only the time that this
+    /// leader has observed counts. With too few requests the period is extended, unless the app has no traffic at all.
     fn bake(&self, node: NodeId, since: Timestamp, percent: u8) -> NodeAction {
         let Some(from) = self.rollout.from.filter(|_| self.has_bake()) else {
             return NodeAction::Passed { percent, observation: None };
@@ -324,7 +330,8 @@ impl ActiveRollout<'_> {
         }
     }
 
-    /// Joins the gate's observations for the nodes that advance now, for the event message.
+    /// Combines the traffic summaries of the nodes that advance to their next rollout step into the text of an event
+    /// message.
     fn gate_summary(&self, moves: &[(NodeId, Step)], observations: Vec<(NodeId, String)>) -> String {
         let advances = |node: &NodeId| moves.iter().any(|(moved, _)| moved == node);
         let summaries = observations.into_iter().filter(|(node, _)| advances(node));
@@ -333,7 +340,8 @@ impl ActiveRollout<'_> {
         summaries.collect::<Vec<_>>().join("; ")
     }
 
-    /// Advances nodes that have passed a bake to their next traffic share. Nodes that move together wait for each other.
+    /// Advances nodes that have passed a rollout step's observation period to their next traffic share. Nodes that
+    /// advance together wait for each other.
     fn advance_passed(
         &self,
         passed: &[(NodeId, u8)],
@@ -387,15 +395,15 @@ impl ActiveRollout<'_> {
         needs_promotion && !self.is_expedited && self.rollout.from.is_some() && percent == 100
     }
 
-    /// Whether the generation must not go beyond its canaries yet.
+    /// Whether the new generation must stay limited to the rollout's canary nodes for now.
     fn holds_canaries(&self) -> bool {
         let policy = &self.record.spec.rollout;
         let in_waves = matches!(policy.strategy, RolloutStrategy::Rolling | RolloutStrategy::Canary);
         in_waves && policy.canaries() > 0 && self.waits_for_promotion(100)
     }
 
-    /// Records the `Ready` step for nodes that are ready but still cannot shift `READY_RECORD_DELAY` after they started
-    /// preparing.
+    /// Records the `Ready` rollout step for nodes that are ready but still cannot shift traffic `READY_RECORD_DELAY`
+    /// after they started preparing the new generation.
     fn record_ready(
         &self,
         may_shift: &[NodeId],
@@ -412,7 +420,7 @@ impl ActiveRollout<'_> {
         }
     }
 
-    /// Chooses the nodes that shift now, and their share.
+    /// Chooses the nodes that shift traffic to the new generation now, and the percentage that they shift.
     fn shift(
         &self,
         may_shift: &[NodeId],
@@ -474,7 +482,8 @@ impl ActiveRollout<'_> {
         }
     }
 
-    /// Shifts the canaries through all shares first, then the other nodes, `max_parallel` at a time.
+    /// Shifts traffic to the new generation on the canary nodes first, through all percentage steps, and then on the
+    /// other nodes, `max_parallel` at a time.
     fn shift_in_waves(
         &self,
         may_shift: &[NodeId],
@@ -518,9 +527,10 @@ impl ActiveRollout<'_> {
         }
     }
 
-    /// Whether a node counts as mid-shift, and so occupies a slot in the wave. If it went down during the shift, the
-    /// new generation may have caused that, so it keeps the slot until it is back and has reported. The exceptions are
-    /// a first rollout, in which all nodes shift together, and an expedited rollout, which an operator has approved.
+    /// Whether a node counts as still shifting traffic to the new generation, and so counts against `max_parallel`. If
+    /// it went down while shifting, the new generation may have caused that, so it counts until it is back and has
+    /// reported. The exceptions are a first rollout, in which all nodes shift together, and a rollout that an operator
+    /// has expedited.
     fn in_flight(&self, node: NodeId, step: &Step) -> bool {
         match step {
             Step::Shifting { .. } | Step::Monitoring { .. } => match self.view.liveness(node) {
@@ -531,7 +541,8 @@ impl ActiveRollout<'_> {
         }
     }
 
-    /// Returns the next action for a node that went down mid-shift: wait for it, and fail after `healthy_deadline`.
+    /// Returns the next rollout action for a node that went down while shifting traffic to the new generation: wait for
+    /// it, and fail after `healthy_deadline`.
     fn down_during_shift(&self, node: NodeId) -> NodeAction {
         let deadline = self.record.spec.rollout.healthy_deadline;
         let left = deadline.saturating_sub(self.view.observed.silent_for(node));
@@ -544,8 +555,8 @@ impl ActiveRollout<'_> {
         NodeAction::Wait(WaitReason::DownDuringShift { left })
     }
 
-    /// Whether shifting this node would leave no other healthy replica untouched. The only live node does not wait,
-    /// unless another node is joining.
+    /// Whether shifting traffic to the new generation on this node would leave no healthy replica that is not being
+    /// updated. A node that is the only live one does not wait, unless the app is being added to another node.
     fn takes_the_last_replica(&self, node: NodeId, shifting: &[NodeId], done: &BTreeSet<NodeId>) -> bool {
         let view = self.view;
         let stays = |other: NodeId| {
@@ -559,7 +570,8 @@ impl ActiveRollout<'_> {
         view.is_serving_healthy(node) && !another && (!alone || self.awaits_join)
     }
 
-    /// Whether all nodes are done, except those that are down. Such a node catches up from its assignment when it returns.
+    /// Whether all nodes have finished the rollout, except those that are down. Such a node catches up from its
+    /// assignment when it returns.
     fn is_complete(&self) -> bool {
         let steps = &self.rollout.steps;
         let settled = |(node, step): (&NodeId, &Step)| {
@@ -569,7 +581,8 @@ impl ActiveRollout<'_> {
         steps.values().any(|step| *step == Step::Done) && steps.iter().all(settled)
     }
 
-    /// Whether the rollout has exceeded its progress deadline. A healthy bake counts as progress, however long it takes.
+    /// Whether the rollout has exceeded its progress deadline. An observation period with healthy traffic counts as
+    /// progress, however long it takes.
     fn is_overdue(&self) -> bool {
         let bakes = self.rollout.steps.iter().any(|(node, step)| {
             let is_healthy =
@@ -624,8 +637,8 @@ impl ActiveRollout<'_> {
     }
 }
 
-/// Advances a rollback, which has no bake and is never reversed. Waits until each node serves the generation `from`
-/// again, for at most `healthy_deadline` per node.
+/// Advances a rollback, which has no observation period and is never reversed. Waits until each node serves the
+/// generation `from` again, for at most `healthy_deadline` per node.
 pub(super) fn progress_rollback(
     view: &AppView<'_>,
     generation: GenerationId,

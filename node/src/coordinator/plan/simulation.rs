@@ -77,7 +77,7 @@ struct Node {
     up: bool,
     /// Whether the node is partitioned from the others: it keeps serving, but its reports do not arrive.
     partitioned: bool,
-    /// The fleet as far as the node has applied it.
+    /// The simulated node's copy of the fleet state, as of the last log entry that it has applied.
     fleet: Fleet,
     proxy: FakeProxy,
 }
@@ -376,7 +376,8 @@ fn spec_of(fleet: &Fleet, name: &AppName) -> flotilla_spec::AppSpec {
     fleet.apps.get(name).map_or_else(|| spec(name.as_str(), "80", ""), |app| (*app.spec).clone())
 }
 
-/// Checks that a shift leaves at least one healthy replica untouched, unless only one node is live.
+/// Checks that shifting traffic on a node during a rollout leaves at least one healthy replica that is not being
+/// updated, unless only one node is live.
 fn check_replicas(before: &Fleet, after: &Fleet, observed: &ObservedState, transition: &Transition) {
     let Transition::Advance { app, generation, .. } = transition else { return };
     let key = (app.clone(), *generation);
@@ -410,7 +411,8 @@ fn check_replicas(before: &Fleet, after: &Fleet, observed: &ObservedState, trans
     assert!(alone || !ready.is_subset(&moving), "{moving:?} are shifting, but only {ready:?} are healthy");
 }
 
-/// Checks that the number of nodes in mid-shift, up or down, does not exceed the wave size.
+/// Checks that the number of nodes that are shifting traffic to a new generation, whether up or down, does not exceed
+/// the rollout's batch size.
 fn check_wave(before: &Fleet, after: &Fleet, transition: &Transition) {
     let Transition::Advance { app, generation, .. } = transition else { return };
     let key = (app.clone(), *generation);
@@ -524,7 +526,7 @@ fn rollouts_converge_after_random_faults() {
 }
 
 /// Rolls out a second version with default settings on healthy nodes under load. Returns how long that took, and the
-/// largest number of nodes that were in mid-shift together.
+/// largest number of nodes that were shifting traffic at the same time.
 #[cfg(test)]
 fn default_rollout(nodes: usize) -> (Duration, usize) {
     let mut simulation = Simulation::new(seeded(1), nodes, false);

@@ -247,7 +247,7 @@ impl Scenario {
         ApplyApp { spec, if_version: None, placed }
     }
 
-    /// Prefix that names the app, if there are several.
+    /// Returns the app's name as a prefix for transcript output lines, if the test has several apps.
     fn app_prefix(&self, app: &AppName) -> String {
         if self.log.fleet.apps.len() > 1 { format!("{app}: ") } else { String::new() }
     }
@@ -334,8 +334,8 @@ impl Scenario {
         }
     }
 
-    /// Finds a generation by its name: `web/new` is the wanted one, `web/old` the one that its rollout started from,
-    /// or else the one before it.
+    /// Finds a generation by its name in a test transcript: `web/new` is the desired generation of `web`, and `web/old`
+    /// is the one that its rollout started from, or else the preceding generation.
     fn key(&self, generation: &str) -> (AppName, GenerationId) {
         let (name, generation) = generation.split_once('/').unwrap();
         let fleet = &self.log.fleet;

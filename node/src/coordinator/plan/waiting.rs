@@ -16,7 +16,7 @@ pub(crate) struct WaitStatus {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum WaitReason {
     Down,
-    /// The node went down mid-shift, possibly because of the new generation.
+    /// The node went down while shifting traffic to the new generation, possibly because of that generation.
     DownDuringShift {
         left: Duration,
     },
@@ -27,17 +27,18 @@ pub(crate) enum WaitReason {
     },
     /// The digest of the spec that the node compiled differs from the fleet's.
     SpecMismatch,
-    /// All nodes must be ready before the first one shifts.
+    /// All nodes of the rollout must be ready before the first one shifts traffic to the new generation.
     OthersNotReady,
-    /// The limit on nodes that shift at the same time has been reached.
+    /// The limit on nodes that shift traffic to the new generation at the same time has been reached.
     WaveFull,
-    /// The canaries are not done yet.
+    /// The node waits because the rollout has not finished on the canary nodes yet.
     Canaries,
-    /// The node has passed its bake, but others that move together with it have not.
+    /// The node has passed the rollout step's observation period, but other nodes that advance together with it have
+    /// not.
     OthersBaking,
     /// The rollout needs a manual promotion to continue.
     Promotion,
-    /// The limit on apps that shift at the same time has been reached.
+    /// The limit on apps whose rollouts shift traffic at the same time has been reached.
     ShiftLimit,
     /// Another app must take over a host first; otherwise no app would serve it in between.
     HostHandover {
@@ -49,20 +50,21 @@ pub(crate) enum WaitReason {
         host: String,
         reason: String,
     },
-    /// The bake time has elapsed, but the gate has too few requests for a verdict.
+    /// The rollout step's observation period has elapsed, but there are too few requests to decide whether the new
+    /// generation is healthy.
     Gate {
         sampled: u64,
         required: u64,
         left: Duration,
     },
-    /// The bake time has elapsed, and previously steady traffic has stopped.
+    /// The rollout step's observation period has elapsed, and previously steady traffic has stopped.
     Silent {
         description: String,
         left: Duration,
     },
     /// No other node has a healthy replica of the app.
     LastReplica,
-    /// The node was ready, and is not any more.
+    /// The new generation was ready on the node earlier in the rollout, but is no longer ready.
     NotReady {
         detail: String,
     },
@@ -74,7 +76,7 @@ pub(crate) enum WaitReason {
         required: Duration,
         percent: u8,
     },
-    /// The generation is unhealthy on the node. The bake restarts when it recovers.
+    /// The generation is unhealthy on the node. The rollout step's observation period restarts when it recovers.
     Unhealthy {
         detail: String,
     },
@@ -90,11 +92,11 @@ pub(crate) enum WaitReason {
     Removing {
         in_use: u64,
     },
-    /// The node keeps the generation until its replacement serves the app.
+    /// The node keeps the generation until the node that replaces it serves the app.
     AwaitingReplacement,
     /// The node joins the rollout once the stable generation is healthy on it.
     StableFirst,
-    /// Nodes cannot join during a rollout while some member is older than 0.3.
+    /// Nodes cannot be added to an app during its rollout while any cluster member is older than version 0.3.
     OlderMembers,
     NoCapacity {
         reason: String,

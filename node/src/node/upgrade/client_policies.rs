@@ -27,12 +27,14 @@ use tracing::{debug, error, warn};
 
 use super::control_socket::{address, check_peer_uid, listen};
 
-/// The socket's name. It is separate from the control socket, where version 0.2 treats any message as an upgrade request.
+/// Name of the local socket on which client CAs and CRLs are published to draining processes after a binary upgrade. It
+/// is separate from the control socket, where version 0.2 treats any message as an upgrade request.
 const SOCKET: &str = "client-policies";
-/// How often policies are checked for changes, and how long to wait before the next attempt after a failure.
+/// How often client certificate policies (CAs and CRLs) are checked for changes, and the retry delay after a failure.
 const INTERVAL: Duration = Duration::from_millis(250);
 
-/// The new policy of one port. The two processes may be of different versions, so unknown fields are ignored.
+/// The updated client certificate policy (CAs and CRLs) of one port, sent to a draining process after a binary upgrade.
+/// The two processes may be of different versions, so unknown fields are ignored.
 #[derive(Serialize, Deserialize)]
 struct Update {
     app: String,
@@ -44,7 +46,8 @@ struct Update {
     crls: Option<String>,
 }
 
-/// Sends the policies of `proxy` to each draining process that connects, until the future is dropped.
+/// Sends the client certificate policies (CAs and CRLs) of `proxy` to each draining process that connects, until the
+/// future is dropped.
 pub(in super::super) async fn publish(data_dir: PathBuf, proxy: Proxy) -> anyhow::Result<()> {
     let listener = match listen(&data_dir, SOCKET) {
         Ok(listener) => listener,
@@ -68,7 +71,8 @@ pub(in super::super) async fn publish(data_dir: PathBuf, proxy: Proxy) -> anyhow
     }
 }
 
-/// Makes `proxy` enforce the policies of the process that serves the node, until the future is dropped.
+/// Makes the draining `proxy` enforce the client certificate policies (CAs and CRLs) of the process that now serves the
+/// node, until the future is dropped.
 pub(super) async fn follow(data_dir: &Path, proxy: &Proxy) -> Infallible {
     loop {
         // There is no publisher during the next upgrade, after a stop, or in version 0.2.

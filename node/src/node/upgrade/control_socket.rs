@@ -34,7 +34,7 @@ use super::{UpgradeEvent, program};
 use crate::host::data_dir;
 
 const SOCKET: &str = "upgrade";
-/// How long a caller may take to send its request.
+/// How long a client of the control socket may take to send its upgrade request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -42,8 +42,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 struct Request {
     /// The program to start; `None` means the one that the node was started from, which may have been replaced.
     binary: Option<PathBuf>,
-    /// Whether `binary` is only the client's guess of the path by which the node was started. It is meant for version
-    /// 0.2, which has resolved the symbolic links in that path and would start its own release again.
+    /// Whether `binary` is only the upgrade client's guess of the path by which the node was started. The guess is
+    /// meant for nodes of version 0.2, which resolve the symbolic links in that path and would otherwise restart their
+    /// old binary.
     is_guess: bool,
 }
 

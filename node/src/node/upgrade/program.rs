@@ -11,11 +11,11 @@ use std::{
 
 /// How a process was started.
 struct Invocation {
-    /// `argv[0]`.
+    /// The command by which the process was started (`argv[0]`).
     command: PathBuf,
-    /// The working directory.
+    /// The working directory in which the process was started.
     directory: PathBuf,
-    /// The value of `PATH`.
+    /// The value of `PATH` with which the process was started.
     search_path: OsString,
 }
 

@@ -24,7 +24,7 @@ const LINE_BYTES_MAX: usize = 4 << 20;
 /// Maximum size of an encoded fleet state, in bytes. A fleet of 10,000 apps takes tens of megabytes.
 const FLEET_BYTES_MAX: usize = 1 << 30;
 
-/// The first message from the old process.
+/// The first message that the old process sends to the new one in a binary upgrade.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Hello {
@@ -43,17 +43,17 @@ pub(super) struct Hello {
     pub(super) disk_fails: bool,
 }
 
-/// A message from the new process.
+/// A message from the new process to the old one during a binary upgrade.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum ChildMessage {
     /// The new process supports the store format, and starts to prepare the served generations.
     Understands { version: String },
-    /// All generations are prepared.
+    /// The new process of a binary upgrade has prepared all generations and is ready to take over.
     Ready,
     /// The new process has the store and the sockets, and is serving traffic.
     Serves,
-    /// The new process has failed, and has changed nothing.
+    /// The new process of a binary upgrade has failed to take over, and has changed nothing.
     Fails { why: String },
 }
 
@@ -67,11 +67,11 @@ pub(super) struct Handoff {
     pub(super) fleet_bytes: usize,
     /// Ports of apps with their number of sockets, in the order of the descriptors.
     pub(super) apps: Vec<(IpAddr, u16, usize)>,
-    /// Ports of the node itself, with one socket each.
+    /// The node's own listening addresses, as opposed to those of apps, with one socket each.
     pub(super) own: Vec<SocketAddr>,
 }
 
-/// One end of the stream between the two processes.
+/// One end of the Unix socket between the old and the new process of a binary upgrade.
 #[derive(Debug)]
 pub(super) struct IpcChannel(UnixStream);
 

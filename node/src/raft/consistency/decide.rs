@@ -12,15 +12,15 @@ use std::collections::BTreeSet;
 
 use flotilla_raft_store::{ClusterId, Identity, NodeId, types::LogId};
 
-/// The state of this node and of every node that responded to its poll.
+/// The input of a consistency check: the state of this node and of every node that responded when polled.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClusterView {
     pub(crate) me: LocalNode,
-    /// Members of the same cluster.
+    /// The members of this node's own cluster that responded to a consistency check.
     pub(crate) peers: Vec<PeerState>,
-    /// Members of other clusters that a recovery has split from this one.
+    /// Nodes of other clusters that were split from this cluster by `cluster recover`.
     pub(crate) related_nodes: Vec<RelatedNode>,
-    /// Every address that was polled.
+    /// Every address that was polled in a consistency check.
     pub(crate) addresses: Vec<String>,
 }
 
@@ -71,7 +71,8 @@ pub(crate) struct PeerState {
     /// Whether another process has just reported to the peer under this node's identity.
     pub(crate) reports_duplicate: bool,
     pub(crate) difference: Option<Difference>,
-    /// See [`Decision::keeps_history`].
+    /// Whether the peer has acknowledged writes that a recovered cluster lacks, and so will not join that cluster
+    /// automatically. See [`Decision::keeps_history`].
     pub(crate) keeps_history: bool,
 }
 
@@ -84,23 +85,24 @@ pub(crate) struct RelatedNode {
     pub(crate) is_leader: bool,
     pub(crate) is_read_only: bool,
     pub(crate) keeps_history: bool,
-    /// Whether the related cluster has removed this node and would not admit it.
+    /// Whether the other cluster, split from this one by `cluster recover`, has removed this node and would not admit
+    /// it.
     pub(crate) has_removed_us: bool,
     pub(crate) lacks_our_history: bool,
     pub(crate) lacks_our_write: bool,
     pub(crate) has_write_we_lack: bool,
-    /// Whether this node's cluster was still running after the related cluster was recovered from it.
+    /// Whether this node's cluster was still running after `cluster recover` created the other cluster from it.
     pub(crate) we_ran_after_recovery: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum ClusterRelation {
-    /// The other cluster was recovered from this one.
+    /// The other cluster was created from this node's cluster by `cluster recover`.
     #[default]
     Successor,
-    /// This cluster was recovered from the other one.
+    /// This node's cluster was created from the other cluster by `cluster recover`.
     Predecessor,
-    /// Both clusters were recovered from the same cluster.
+    /// This node's cluster and the other cluster were both created from the same cluster by `cluster recover`.
     Sibling,
 }
 
@@ -117,7 +119,7 @@ pub(crate) enum MembershipStatus {
 /// How the state of another replica differs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Difference {
-    /// The digests at one log index differ.
+    /// The two replicas have different state digests at the same Raft log index.
     Digest,
     /// The replicas have committed different entries.
     History,
@@ -150,11 +152,11 @@ pub(crate) struct Decision {
 pub(crate) enum Action {
     #[default]
     None,
-    /// Enter `term`, and take part in Raft again.
+    /// Advance to the Raft term `term`, and resume voting and accepting log entries.
     Resume { floor: Option<LogId>, term: u64 },
     /// Step down by entering `term`, because this node is the leader but its state differs from the majority's.
     StepDown { term: u64 },
-    /// Set the store aside and join under a new id.
+    /// Move the node's Raft store aside, and join the cluster under a new node id.
     Rejoin(Destination),
     /// The cluster has removed this node.
     Removed,
@@ -173,7 +175,7 @@ pub(crate) struct Destination {
 }
 
 impl Destination {
-    /// The cluster that the node is a member of.
+    /// Returns the node's own cluster as the cluster to rejoin.
     pub(crate) fn own_cluster(identity: &Identity, addresses: Vec<String>) -> Self {
         Self { cluster: ClusterRef::from_identity(identity), addresses, has_diverged: false }
     }
@@ -200,7 +202,8 @@ pub(super) fn decide(view: &ClusterView) -> Decision {
 }
 
 impl ClusterView {
-    /// Returns the destination for `cluster rejoin`: a related cluster that has a leader, or else this node's own cluster.
+    /// Returns the cluster that `cluster rejoin` joins: one that was split from this cluster by a recovery and has a
+    /// leader, or else this node's own cluster.
     pub(crate) fn manual_destination(&self) -> Option<Destination> {
         if let Some(related) =
             self.related_nodes.iter().find(|related| related.is_leader && !related.has_removed_us)
@@ -257,7 +260,7 @@ fn check_membership(view: &ClusterView) -> Option<Action> {
     view.trusted_peers().any(is_duplicate).then_some(Action::Duplicate)
 }
 
-/// Handles the case that another member was recovered into a new cluster.
+/// Decides what this node does if `cluster recover` has created a new cluster from another member of its cluster.
 fn check_successor(view: &ClusterView, decision: &mut Decision) {
     let Some(related) = view.related_node(ClusterRelation::Successor) else { return };
     let has_quorum = view.me.leader.is_some() || view.leader().is_some();
@@ -278,7 +281,7 @@ fn check_successor(view: &ClusterView, decision: &mut Decision) {
     ));
 }
 
-/// Handles the case that this cluster was recovered from one that is still running.
+/// Decides what this node does if its cluster was created by `cluster recover` from a cluster that is still running.
 fn check_predecessor(view: &ClusterView, decision: &mut Decision) {
     let Some(related) = view.related_node(ClusterRelation::Predecessor) else { return };
     let is_about_to_join = !related.has_write_we_lack && related.lacks_our_write;
@@ -299,8 +302,8 @@ fn check_predecessor(view: &ClusterView, decision: &mut Decision) {
     }
 }
 
-/// Handles the case that two members were recovered separately. Neither cluster takes precedence, so the one with the
-/// lower id accepts changes.
+/// Decides what this node does if `cluster recover` was run separately on two members, creating two clusters. Neither
+/// takes precedence, so the one with the lower id accepts changes.
 fn check_sibling(view: &ClusterView, decision: &mut Decision) {
     let Some(related) = view.related_node(ClusterRelation::Sibling) else { return };
     decision.is_read_only |= view.me.cluster.id.0 > related.cluster.id.0;

@@ -15,18 +15,20 @@ use crate::raft::{convert, peer, replica::Replica};
 
 /// How long to wait for a peer's response. It is short because this node may be the first of the cluster to start.
 const TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum number of members, of seeds and of former members that are polled. A subset is enough: all members record
-/// the voters' progress, and the leader records every member's.
+/// Maximum number of members, of seed addresses and of former members that a consistency check polls. A subset is
+/// enough: all members record the voters' log progress, and the leader records every member's.
 const POLLED_MAX: usize = 32;
-/// Maximum number of predecessor cluster ids under which former members are polled.
+/// Maximum number of ids of earlier clusters, from which this one was recovered, that a consistency check uses to poll
+/// former members.
 const PREDECESSORS_MAX: usize = 4;
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// How a poll reaches other nodes: over gRPC, or over the simulated network.
+/// How a consistency check reaches other nodes: over gRPC, or over the simulated network.
 pub(crate) trait Transport: Sync {
     /// Returns the seed addresses, which may reach a member when the addresses in the store are out of date.
     fn seeds(&self) -> &[String];
-    /// Sends a `Recall` request. Returns `None` if the call failed.
+    /// Sends a `Recall` request, which queries another node's state for a consistency check. Returns `None` if the call
+    /// failed.
     fn recall(
         &self,
         target: &PollTarget,
@@ -39,14 +41,14 @@ pub(crate) struct GrpcTransport<'a> {
     pub(crate) seeds: &'a [String],
 }
 
-/// A node to poll.
+/// A node to poll in a consistency check.
 #[derive(Clone, Debug)]
 pub(crate) struct PollTarget {
     pub(crate) address: String,
     /// The node id that the store has for this address. The node at that address may have a newer id.
     node: Option<NodeId>,
-    /// The cluster id to send in the request: that of this cluster, or of a predecessor for a member that a recovery
-    /// removed.
+    /// The cluster id to send when polling a node: this cluster's id or, for a member that `cluster recover` removed,
+    /// the id of the earlier cluster.
     cluster: ClusterId,
 }
 
@@ -189,7 +191,8 @@ async fn local_node(replica: &Replica, phase: Phase) -> LocalNode {
     }
 }
 
-/// Converts the response of a member of this cluster. `fleet` is the state whose history was sent in the request.
+/// Converts a cluster member's response to a consistency check into its peer state. `fleet` is the state whose history
+/// was sent in the request.
 fn peer_state(replica: &Replica, fleet: &Fleet, target: &PollTarget, reply: v1::RecallReply) -> PeerState {
     let leader = (reply.leader != 0).then_some(NodeId(reply.leader));
     let membership = if reply.dismissed { MembershipStatus::Removed } else { MembershipStatus::Current };
@@ -231,8 +234,8 @@ fn peer_state(replica: &Replica, fleet: &Fleet, target: &PollTarget, reply: v1::
     }
 }
 
-/// Converts the response of a node of a related cluster. Returns `None` for a former member that has since joined this
-/// cluster.
+/// Converts the consistency check response of a node whose cluster was split from this one by a recovery. Returns
+/// `None` for a former member that has since joined this cluster.
 fn related_node(
     replica: &Replica,
     fleet: &Fleet,
@@ -282,8 +285,8 @@ fn related_node(
 }
 
 impl Replica {
-    /// Handles a `Recall` request from a node of this cluster or of one that it was recovered from. Returns `None` for
-    /// any other cluster.
+    /// Handles a `Recall` request, the state query of a consistency check, from a node of this cluster or of one that
+    /// it was recovered from. Returns `None` for any other cluster.
     pub(crate) async fn handle_recall(&self, request: v1::RecallRequest) -> Option<v1::RecallReply> {
         let envelope = request.envelope?;
         let (from, cluster) = (NodeId(envelope.from), ClusterId(envelope.cluster_id));

@@ -21,9 +21,9 @@ use tracing::{debug, warn};
 use crate::{host::data_dir, raft::replica::Replica};
 
 const FILE: &str = "progress.json";
-/// Minimum interval between two writes of the progress file.
+/// Minimum interval between two writes of the file that stores the high-water marks of the voters' Raft logs.
 const WRITE_INTERVAL_MIN: Duration = Duration::from_millis(50);
-/// The pause after a write is at least this many times as long as the write took.
+/// The pause after writing the file of log high-water marks is at least this many times as long as the write took.
 const WRITE_PAUSE_FACTOR: u32 = 10;
 
 #[derive(Default)]
@@ -31,7 +31,8 @@ pub(crate) struct Progress(watch::Sender<BTreeMap<NodeId, u64>>);
 
 #[derive(Serialize, Deserialize)]
 struct ProgressFile {
-    /// The cluster id and node id of the writer. Marks recorded under an earlier id may belong to a different history.
+    /// The cluster id and node id of the node that wrote the file. Log high-water marks recorded under an earlier id
+    /// may belong to a different Raft history.
     owner: (String, NodeId),
     indexes: BTreeMap<NodeId, u64>,
 }
@@ -54,7 +55,8 @@ impl Progress {
         self.0.borrow().iter().map(|(node, index)| v1::Reached { node: node.0, applied: *index }).collect()
     }
 
-    /// Returns the high-water mark of `node`, or 0 if it is unknown.
+    /// Returns the high-water mark of `node`, the highest committed log index that it is known to have stored, or 0 if
+    /// unknown.
     fn get(&self, node: NodeId) -> u64 {
         self.0.borrow().get(&node).copied().unwrap_or(0)
     }

@@ -9,7 +9,8 @@ use std::time::Duration;
 const SMALL_BYTES_MAX: usize = 16 << 10;
 /// The minimum supported bandwidth between members. A slower transfer times out and is restarted.
 const BYTES_PER_SECOND_MIN: u64 = 32 << 10;
-/// Number of connections per peer over which watches are spread at random. A watch that picks a full one waits.
+/// Number of connections per peer over which forwarded watch streams are spread at random. A stream waits if its
+/// connection has reached the stream limit.
 const WATCH_CHANNELS: u8 = 8;
 
 /// Identifies one of the connections to a peer. Each is opened on first use.
@@ -19,7 +20,8 @@ pub(crate) enum PeerChannel {
     Control,
     /// Large messages between members, and snapshots.
     Bulk,
-    /// Forwarded user calls that complete on their own.
+    /// The connection for user RPCs that are forwarded to a peer and finish without being cancelled, unlike watch
+    /// streams.
     Forwarded,
     /// Forwarded user streams, which stay open until the user cancels them.
     Watch(u8),

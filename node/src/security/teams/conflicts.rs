@@ -17,10 +17,12 @@ use crate::security::app_certificates;
 
 const ADMIN_HINT: &str = "use one of your own, or have an admin apply the app once";
 
-/// The resources that a group of apps uses, and those that all other apps use.
+/// The hosts, ports and other resources used by the apps of one team or deployer, and those used by all other apps, for
+/// detecting conflicts between them.
 pub(super) struct Conflicts<'a> {
     fleet: &'a Fleet,
-    /// The team that the apps belong to; `None` for those of a limited deployer.
+    /// The team that owns the apps being checked; `None` if they belong to a deployer who is restricted to certain
+    /// apps.
     team: Option<(&'a str, &'a Team)>,
     own: UsedResources<'a>,
     others: UsedResources<'a>,
@@ -33,13 +35,14 @@ struct UsedResources<'a> {
     apps: BTreeSet<&'a AppName>,
     resources: BTreeSet<Resource<'a>>,
     hosts: BTreeSet<String>,
-    /// The wildcards among `hosts`.
+    /// The wildcard host names among those that the apps serve.
     wildcards: BTreeSet<String>,
     terminates_tls_for_hosts: bool,
 }
 
 impl<'a> Conflicts<'a> {
-    /// `is_own` selects the apps of the group. `changed` are the specs that are applied together.
+    /// Collects the resources in use, split between the apps that `is_own` selects and all other apps. `changed` are
+    /// the specs that are applied together.
     pub(super) fn new(
         fleet: &'a Fleet,
         team: Option<&'a str>,
@@ -96,7 +99,7 @@ impl<'a> Conflicts<'a> {
         Self::new(fleet, Some(team), &[], |spec| fleet.teams.team_of_app(&spec.name) == Some(team))
     }
 
-    /// Checks every resource as if the group used it for the first time.
+    /// Makes the conflict check treat every resource as newly requested, even if the checked apps already use it.
     pub(super) fn ignoring_existing_use(self) -> Self {
         Self { own: UsedResources::default(), ..self }
     }
@@ -190,7 +193,8 @@ impl<'a> Conflicts<'a> {
         }
     }
 
-    /// The narrowest claim wins. A team's claim is its grant, and that of a limited deployer is a wildcard of its apps.
+    /// Checks that a host does not conflict with other apps or teams. The most specific matching pattern wins: a team's
+    /// patterns are its host grants, and a restricted deployer's are the wildcard hosts of its apps.
     pub(super) fn check_host(&self, host: &str) -> Result<(), ConflictError> {
         if identified_app(host).is_some() {
             return reject(
@@ -283,7 +287,8 @@ impl<'a> Conflicts<'a> {
         }
     }
 
-    /// A limited deployer may use a shared certificate only to serve its own hosts.
+    /// Checks a spec's use of a certificate. A deployer who is restricted to certain apps may use a shared certificate
+    /// only to serve its own hosts.
     fn check_certificate(&self, spec: &AppSpec, name: &str, usage: Usage) -> Result<(), ConflictError> {
         self.check_unowned(&Object::Certificate(name.to_owned()))?;
         let info =
@@ -376,7 +381,7 @@ impl<'a> UsedResources<'a> {
         self.hosts.insert(host);
     }
 
-    /// The hosts that cover `host`, or that it covers.
+    /// The host names in use that overlap with `host`, because one is a wildcard that matches the other.
     fn overlapping<'s>(&'s self, host: &'s str) -> impl Iterator<Item = &'s str> {
         let candidates = if host.contains('*') { &self.hosts } else { &self.wildcards };
         let candidates = candidates.iter().chain(self.hosts.get(host)).map(String::as_str);
@@ -387,7 +392,7 @@ impl<'a> UsedResources<'a> {
         self.has(|usage| Resource::Secret(name, usage))
     }
 
-    /// Whether a resource is used in any way.
+    /// Whether any app in this set uses the given resource, for any purpose.
     fn has<'r>(&'r self, resource: impl Fn(Usage) -> Resource<'r>) -> bool {
         let resources: &BTreeSet<Resource<'r>> = &self.resources;
         Usage::ALL.into_iter().any(|usage| resources.contains(&resource(usage)))

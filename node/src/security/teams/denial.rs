@@ -13,7 +13,7 @@ const LISTED_MAX: usize = 20;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Denial {
-    /// Code for `flotilla explain`.
+    /// The error code of the denial, which `flotilla explain` accepts.
     pub(crate) code: &'static str,
     pub(crate) message: String,
     pub(crate) help: String,
@@ -24,9 +24,9 @@ pub(crate) struct Denial {
 pub(super) struct MissingGrant {
     /// The resource, with the spec field that refers to it.
     pub(super) resource: String,
-    /// The grant that allows it; `None` if the spec has to change.
+    /// The grant that would allow the team to use the resource; `None` if the spec has to change instead.
     pub(super) grant: Option<Grant>,
-    /// What the team can do instead, for example in the spec.
+    /// A hint on what the team can do instead of getting the missing grant, such as changing the spec.
     pub(super) hint: Option<String>,
 }
 

@@ -22,7 +22,8 @@ impl Scope {
         }
     }
 
-    /// All apps of a team share its secrets and certificates, so a member who is limited to some apps changes none of them.
+    /// The team on whose behalf the caller changes secrets and certificates, if any. Fails for a member who is limited
+    /// to some apps, because all apps of the team share them.
     fn team_for_keys(&self) -> Result<Option<&str>, Denial> {
         match self.apps.is_empty() {
             true => Ok(self.team()),

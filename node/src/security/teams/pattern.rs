@@ -15,7 +15,8 @@ pub(super) fn matches(pattern: &str, name: &str) -> bool {
     middle.is_some_and(|middle| parts.try_fold(middle, |rest, part| Some(rest.split_once(part)?.1)).is_some())
 }
 
-/// Like [`matches()`], but `..` cannot escape from the directory in the pattern.
+/// Matches a file path against a glob pattern like [`matches()`], but `..` cannot escape from the directory in the
+/// pattern.
 pub(super) fn matches_path(pattern: &str, path: &str) -> bool {
     pattern == path
         || matches(pattern, path) && Path::new(path).components().all(|part| part != Component::ParentDir)

@@ -320,6 +320,7 @@ of objects that were removed disappear within seconds. An app's traffic series a
     fn every_metric_is_recorded_somewhere() {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR"));
         let files = [
+            "src/api/scrape.rs",
             "src/telemetry/metrics.rs",
             "src/telemetry/metrics/process.rs",
             "src/telemetry/metrics/rollouts.rs",

@@ -56,7 +56,7 @@ struct LiveLabels {
     is_scaled: bool,
     /// The highest `metrics.detail` level among the app's running generations.
     detail: MetricsDetail,
-    /// Existing values of each label.
+    /// The values of each metric label that are still in use for the app.
     values: BTreeMap<&'static str, BTreeSet<String>>,
 }
 

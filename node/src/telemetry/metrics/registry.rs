@@ -262,7 +262,7 @@ impl Value {
         }
     }
 
-    /// Number of lines in the text format, each of which is a series to Prometheus.
+    /// The number of lines that this metric takes in the text format, each of which Prometheus counts as a series.
     fn series_count(&self) -> usize {
         match self {
             Self::Counter(_) | Self::FloatCounter(_) | Self::Gauge(_) => 1,

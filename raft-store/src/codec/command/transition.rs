@@ -25,7 +25,8 @@ pub(in crate::codec) fn read_desired(number: i32) -> Result<Desired, DecodeError
     }
 }
 
-/// Encodes a transition. The app and generation fields stay empty if the transition has none.
+/// Encodes a state transition decided by the rollout coordinator. The app and generation fields stay empty if the
+/// transition has none.
 pub(super) fn write_transition(term: u64, transition: &Transition) -> wire::Coordinate {
     use wire::Transition as Wire;
     let empty = wire::Empty {};

@@ -160,7 +160,7 @@ pub(crate) struct InTeam {
     pub(crate) team: String,
     #[prost(uint64, tag = "2")]
     pub(crate) authorized_at: u64,
-    /// The wrapped change. Only changes that can be scoped to a team are decoded.
+    /// The change that is made on behalf of a team. Only changes that can be scoped to a team are decoded.
     #[prost(oneof = "Change", tags = "7, 9, 42, 60, 130")]
     pub(crate) change: Option<Change>,
 }

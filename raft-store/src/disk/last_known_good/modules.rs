@@ -25,7 +25,8 @@ const DIGEST_BYTES: usize = 32;
 #[derive(Debug)]
 pub(super) struct ModuleFiles {
     dir: PathBuf,
-    /// The modules that each of the two state files references. A module file is kept while either references it.
+    /// The WebAssembly modules that each of the two last known good state files references. A module file is kept while
+    /// either references it.
     referenced: [BTreeSet<ModuleDigest>; 2],
 }
 

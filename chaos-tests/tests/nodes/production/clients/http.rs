@@ -64,7 +64,8 @@ impl<'a> Http<'a> {
         Self { session, version, host, reads_slowly: false, sender: None, drivers: JoinSet::new() }
     }
 
-    /// Reads one [`CHUNK`] per [`PAUSE`], unless this is a probe.
+    /// Makes the client read responses slowly, one [`CHUNK`] per [`PAUSE`], unless the session is a one-off check of a
+    /// node rather than background traffic.
     pub(super) fn reading_slowly(mut self) -> Self {
         self.reads_slowly = !self.session.is_probe();
         self

@@ -23,12 +23,14 @@ use crate::production::{
 
 const PUBLIC_CLIENT: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 100);
 const PRIVATE_CLIENT: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 100);
-/// The address of the standby balancer, from which the nodes accept the PROXY headers of probes.
+/// The address of the standby load balancer. Nodes accept PROXY protocol headers from it, so test clients use it to
+/// connect to a node directly.
 const STANDBY: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 8);
 /// The number of requests, messages or body chunks in a background session.
 const ROUNDS: usize = 7;
 
-/// The credentials that clients get once, after the setup. They must remain sufficient through every step.
+/// The credentials that test clients get once, after the deployment is set up. They must remain sufficient through
+/// every step of the test.
 pub(in crate::production) struct Credentials {
     /// The public CA, the ACME root and the fleet's internal CA.
     pub(in crate::production) roots: Arc<rustls::RootCertStore>,

@@ -12,7 +12,7 @@ use tokio::{
 use super::Session;
 use crate::production::balancer;
 
-/// A query is sent once: a lost datagram is a failure.
+/// How long to wait for a DNS response. A query is sent once: a lost datagram is a failure.
 const DNS_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) async fn websocket(session: &mut Session) -> Result<()> {
@@ -43,7 +43,7 @@ pub(super) async fn websocket(session: &mut Session) -> Result<()> {
     Ok(())
 }
 
-/// One transaction, which only survives if its connection does.
+/// Runs one PostgreSQL transaction, which succeeds only if its connection stays open throughout.
 pub(super) async fn postgres(session: &mut Session) -> Result<()> {
     session.sent += 1;
     let mut stream = BufReader::new(session.connect_tcp().await?);

@@ -97,7 +97,7 @@ pub(super) async fn upload(session: &mut Session, version: Version) -> Result<()
     expect_body(&response, 200, format!("{} {:08x}\n", file.len(), crc32fast::hash(&file)).as_bytes())
 }
 
-/// Returns the status that `files` gives a request with this user and password.
+/// Returns the HTTP status with which the app `files` responds to a request with this Basic auth user and password.
 pub(in crate::production) async fn login(session: &mut Session, login: (&str, &str)) -> Result<u16> {
     let mut http = Http::new(session, Version::H1, "files.example.com");
     Ok(http.get("/", &[("authorization", &basic(login))]).await?.status().as_u16())
@@ -155,7 +155,7 @@ pub(super) async fn grpc_stream(session: &mut Session) -> Result<()> {
     grpc(&mut Http::new(session, Version::H2, "orders.internal"), count, STAFF_COOKIE).await
 }
 
-/// Calls a method that returns `count` messages.
+/// Calls a server-streaming gRPC method that returns `count` messages.
 async fn grpc(http: &mut Http<'_>, count: usize, cookie: &str) -> Result<()> {
     let message = targets::frame(unique_path(http.session).as_bytes());
     let count_header = count.to_string();

@@ -6,12 +6,12 @@ use serde_json::Value;
 
 use crate::production::machine::Machine;
 
-/// The number of lines that were already read, by node.
+/// The number of log lines that were already read, by node.
 #[derive(Default)]
 pub(in crate::production) struct Logs(BTreeMap<String, usize>);
 
 impl Logs {
-    /// Returns the unexpected lines since the last call.
+    /// Returns the unexpected log lines that the nodes have written since the last call.
     pub(super) fn unexpected_lines(&mut self, nodes: &[Machine], expected_errors: &[&str]) -> Vec<String> {
         let mut found = Vec::new();
         for node in nodes {

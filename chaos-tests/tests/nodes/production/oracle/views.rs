@@ -21,7 +21,8 @@ use crate::production::{
 /// The exit code of commands that need a leader and find none.
 const NO_LEADER: i32 = 4;
 
-/// Waits until each view agrees with the expected state, and returns where the apps serve.
+/// Waits until the CLI output, `/readyz` and the load balancer all agree with the expected state, and returns the nodes
+/// and ports on which each app is served.
 pub(in crate::production) async fn converge(
     nodes: &[Machine],
     balancer: &Balancer,
@@ -145,7 +146,7 @@ async fn readyz(nodes: &[Machine], placement: &Placement) -> Result<()> {
     Ok(())
 }
 
-/// Compares the expected nodes with the live state of HAProxy and nftables.
+/// Compares the nodes that should receive traffic with the live state of HAProxy and nftables.
 async fn balancer_state(nodes: &[Machine], balancer: &Balancer, placement: &Placement) -> Result<()> {
     for (backend, found) in balancer.tcp_nodes().await {
         let wanted = serving_nodes(nodes, placement, backend.trim_end_matches("-80"));
@@ -208,8 +209,8 @@ async fn replicas(nodes: &[Machine]) -> Result<()> {
     Ok(())
 }
 
-/// Removes from a list what a node derives from its replica: which hosts and apps use a certificate. Nodes of version
-/// 0.2 derive less.
+/// Removes from a JSON certificate list the fields that a node computes rather than stores: which hosts and apps use a
+/// certificate. Nodes of version 0.2 compute fewer of them.
 fn stored_fields(list: &str) -> Result<Value> {
     let mut list: Value = serde_json::from_str(list)?;
     list.as_object_mut().context("the list is not an object")?.remove("hosts");
@@ -225,7 +226,7 @@ async fn applied_index(node: &Machine) -> Result<String> {
     line.map(str::to_owned).context("no applied index")
 }
 
-/// `check` must pass exactly when nothing is broken.
+/// Verifies that `flotilla check` passes exactly when nothing is broken.
 async fn check_command(nodes: &[Machine], expected: &ExpectedState) -> Result<()> {
     let is_broken =
         !expected.has_quorum || nodes.iter().any(|node| matches!(node.state, State::Down | State::BadDisk));

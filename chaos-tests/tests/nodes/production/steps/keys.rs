@@ -31,7 +31,8 @@ pub(super) async fn renew_certificates(deployment: &mut Deployment) {
     .await;
 }
 
-/// The first leader of version 0.3 signs the internal certificates of 0.2 again. Every node must serve what is stored then.
+/// Waits until every node serves the reissued certificates: the first leader that runs version 0.3 re-signs the
+/// internal certificates issued by version 0.2.
 pub(super) async fn expect_reissued_certificates(deployment: &mut Deployment) {
     for (app, name) in ISSUED_CERTIFICATES.into_iter().filter(|(_, name)| name.ends_with(".internal")) {
         deployment.expected.certificates.insert(app, issued_certificate(name).await);

@@ -50,13 +50,13 @@ pub(super) async fn upgrade(deployment: &mut Deployment) {
     wait_for_old_processes(&deployment.nodes[..3]).await;
 }
 
-/// The certificate of `chat` in the shipped file, and as a file on each node.
+/// Two ways to configure the certificate of the app `chat`: as in the shipped spec, and as a file on each node.
 const CHAT_CERTIFICATE: [&str; 2] =
     ["\"secret:chat\"", "{ cert = \"/run/site/chat.pem\", key = \"/run/site/chat.pem\" }"];
-/// The client CA of `admin` in the shipped file, and without its revocation list.
+/// Two ways to configure the client CA of the app `admin`: as in the shipped spec, and without its revocation list.
 const ADMIN_CLIENTS: [&str; 2] =
     ["\"secret:staff-ca\", client_crl = \"secret:staff-crl\" }", "\"secret:staff-ca\" }"];
-/// The header value of `api` in the shipped file.
+/// The secret reference that the shipped spec of the app `api` uses as a header value.
 const API_KEY_SECRET: &str = "secret:api-key";
 
 /// Works around what version 0.2 lacks: it cannot read a certificate or header from a secret, does not support
@@ -70,7 +70,8 @@ pub(in crate::production) async fn work_around_released(balancer: &Balancer) {
     balancer.command("add server www-80/acme 10.0.0.11:80; enable server www-80/acme").await;
 }
 
-/// Upgrades node by node, with the oracle on each mixed fleet, and then applies the shipped files.
+/// Upgrades node by node, checking the state of the mixed-version fleet after each node, and then applies the shipped
+/// spec files.
 pub(super) async fn upgrade_from_release(deployment: &mut Deployment) {
     deployment.balancer.command("disable server www-80/acme").await;
     let first = deployment.choose(Role::Follower).await;

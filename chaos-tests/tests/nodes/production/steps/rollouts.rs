@@ -12,7 +12,7 @@ use crate::production::{
 /// The index of the node that joins with a token.
 const N4: usize = 3;
 
-/// Rolls out the other version of `api`, node by node.
+/// Rolls out the app `api` with the other of its two target versions, node by node.
 pub(super) async fn apply(deployment: &mut Deployment) {
     let (old, new) = versions(deployment, "api");
     for host in ["10.0.1.31", "10.0.1.32"] {
@@ -31,7 +31,7 @@ pub(super) async fn canary(deployment: &mut Deployment) {
     promote(deployment, "").await;
 }
 
-/// The new version is too slow, so the rollout gate rolls it back although no request fails.
+/// Rolls out a version that is too slow, so the rollout's latency check rolls it back although no request fails.
 pub(super) async fn automatic_rollback(deployment: &mut Deployment) {
     let (stable, _) = versions(deployment, "shop");
     edit_shop(stable, SLOW_VERSION);
@@ -41,7 +41,8 @@ pub(super) async fn automatic_rollback(deployment: &mut Deployment) {
     deployment.expected.is_rolled_back = true;
 }
 
-/// A rollback needs no promotion, although the app's rollouts do.
+/// Tests that a manual rollback completes without promotion, although the app's normal rollouts wait for a canary to be
+/// promoted.
 pub(super) async fn manual_rollback(deployment: &mut Deployment) {
     let (old, new) = versions(deployment, "shop");
     start_canary(deployment).await;
@@ -80,7 +81,8 @@ pub(super) async fn join_and_drain(deployment: &mut Deployment) {
 
 const DRAIN: &str = "--quiet-for 1s --deadline 1m";
 
-/// Applies the other version of `shop`, waits until it needs a promotion, and returns the name of the canary node.
+/// Applies the app `shop` with the other of its two target versions, waits until the canary awaits promotion, and
+/// returns the name of the canary node.
 async fn start_canary(deployment: &mut Deployment) -> String {
     let (old, new) = versions(deployment, "shop");
     edit_shop(old, new);
@@ -106,7 +108,7 @@ async fn promote(deployment: &mut Deployment, flags: &str) {
     deployment.expected.versions.insert("shop", version);
 }
 
-/// Returns the serving version of an app and its other version.
+/// Returns the target version that an app currently serves, and the alternative version that the test can switch it to.
 fn versions(deployment: &Deployment, app: &str) -> (u16, u16) {
     let [first, second] = VERSIONS;
     if deployment.expected.versions[app] == first { (first, second) } else { (second, first) }

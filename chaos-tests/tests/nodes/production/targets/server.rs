@@ -31,7 +31,7 @@ pub(super) enum Tls {
     Mutual(Identity, String),
 }
 
-/// The servers run until this is dropped.
+/// A set of running test servers, which stop when it is dropped.
 #[derive(Default)]
 pub(super) struct Servers(JoinSet<()>);
 

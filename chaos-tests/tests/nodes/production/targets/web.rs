@@ -18,7 +18,8 @@ use super::{
 
 /// The cookie that the identity provider accepts, for forward auth and for `ext_authz`.
 pub(in crate::production) const STAFF_COOKIE: &str = "session=ann";
-/// Longer than `abort_on.p99` of `shop`.
+/// The response delay of the slow target: longer than the p99 latency limit (`abort_on.p99`) that aborts a rollout of
+/// the app `shop`.
 const SLOW_RESPONSE: Duration = Duration::from_secs(3);
 
 /// The body that `app` sends for `path`. It is long enough to be compressed.

@@ -137,7 +137,8 @@ fn an_endpoint_that_sends_without_reading_cannot_exhaust_memory() {
 }
 
 proptest! {
-    /// Delivers almost valid frames in any order, while requests are started and released.
+    /// Tests that the HTTP/2 client neither panics nor leaks a stream when it receives almost valid frames in any
+    /// order, while requests are started and released.
     #[test]
     fn arbitrary_frames_cause_no_panic_and_leak_no_stream(
         steps in vec((0_u8..16, any::<u8>(), 0_u32..12, vec(0_u8..9, 0..9)), 0..80),

@@ -25,8 +25,8 @@ use crate::{
     head::Head,
 };
 
-/// Sends any series of requests on one connection; see [`connection`](crate::h2::fuzz::connection) for what is
-/// checked.
+/// Fuzz target for the HTTP/2 client: sends an arbitrary series of requests on one connection. See
+/// [`connection`](crate::h2::fuzz::connection) for what is checked.
 pub fn h2_client(data: &[u8]) {
     let streams = || ClientStreams::new(Rc::default(), Rc::default());
     run(
@@ -37,7 +37,8 @@ pub fn h2_client(data: &[u8]) {
 
 struct Client {
     streams: ClientStreams,
-    /// One head that is reused for all responses, to detect leftovers from the previous one.
+    /// Storage for the status and headers that is reused for all responses, to detect data left over from the previous
+    /// response.
     response: Head,
     /// How many interim and final responses each stream has read.
     heads_read: HashMap<u32, usize>,

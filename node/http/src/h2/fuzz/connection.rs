@@ -33,9 +33,11 @@ use super::{
 };
 use crate::{fuzz::choices::Choices, window_budget::WindowBudget};
 
-/// Maximum number of steps per input. This keeps a conforming remote peer below the limits on closed streams.
+/// Maximum number of actions that the fuzzer performs on a connection per input. This keeps a conforming remote peer
+/// below the proxy's limits on closed streams.
 const STEPS_MAX: usize = 200;
-/// Length of the request and response bodies of the final check, in bytes.
+/// Length, in bytes, of the request and response bodies that are sent at the end of a fuzz run to check that the
+/// connection still works.
 const PROBE_BYTES: usize = 100_000;
 
 /// The proxy's end of the connection, as a server or as a client.
@@ -43,9 +45,10 @@ pub(crate) trait LocalPeer {
     const REMOTE: Peer;
 
     fn mux(&mut self) -> impl DerefMut<Target = Mux>;
-    /// Handles a frame. Returns the slot of the stream if the frame begins a valid request.
+    /// Handles a frame from the simulated peer. Returns the stream's index in the stream table if the frame begins a
+    /// valid request.
     fn receive(&mut self, frame: &Frame<'_>, remote: &RemotePeer) -> Result<Option<usize>, H2Error>;
-    /// Sends a request, and returns the slot of its stream. A server sends none.
+    /// Sends a request, and returns its stream's index in the stream table. Does nothing if the proxy is the server.
     fn open(&mut self, stream_id: u32, choices: &mut Choices<'_>) -> Option<usize>;
     /// Sends or receives the response headers. Returns `false` if the task has nothing more to do on the stream.
     fn poll_response(&mut self, task: &Task, remote: &RemotePeer, choices: &mut Choices<'_>) -> Poll<bool>;
@@ -53,7 +56,8 @@ pub(crate) trait LocalPeer {
     fn close(&mut self, slot: usize);
 }
 
-/// Returns header lines that identify the stream of a message from the proxy. They are sometimes too long for one frame.
+/// Returns test headers for a message from the proxy: its stream ID, and a filler that is sometimes too long for one
+/// frame.
 pub(crate) fn header_lines(stream_id: u32, choices: &mut Choices<'_>) -> String {
     let filler = "x".repeat(choices.pick(&[3, 3, 3, 3, 3, 300, 300, 20_000]));
     format!("X-Stream: {stream_id}\r\nX-Filler: {filler}\r\n")
@@ -90,7 +94,7 @@ impl Task {
         Task { stream_id, slot, waker, woken, has_response: false, read: Some(0), unsent, trailers }
     }
 
-    /// Reads once. Returns `false` if the stream has failed.
+    /// Performs one read of the remote peer's body on this task's stream. Returns `false` if the stream has failed.
     fn poll_read(&mut self, mux: &mut Mux, remote: &RemotePeer, buffer: &mut [u8]) -> Poll<bool> {
         let Some(offset) = self.read else { return Poll::Pending };
         let mut buffer = ReadBuf::new(buffer);
@@ -107,7 +111,7 @@ impl Task {
         Poll::Ready(true)
     }
 
-    /// Writes once, at most `max` bytes. Returns `false` if the stream has failed.
+    /// Performs one write of at most `max` body bytes on this task's stream. Returns `false` if the stream has failed.
     fn poll_write(&mut self, mux: &mut Mux, max: usize) -> Poll<bool> {
         let Some(unsent) = self.unsent else { return Poll::Pending };
         let end = (unsent.len() <= max).then_some(&self.trailers[..]);
@@ -128,14 +132,16 @@ struct Connection<L> {
     local: L,
     remote: RemotePeer,
     tasks: Vec<Task>,
-    /// Number of output bytes that the remote peer has checked. It checks them before they leave the write buffer.
+    /// Number of bytes of the proxy's output that the simulated remote peer has validated. Bytes are validated before
+    /// they leave the write buffer.
     checked: u64,
     buffer: Vec<u8>,
-    /// Provides the paused clock that drives window resizing.
+    /// The Tokio runtime, which provides the paused clock used for resizing flow-control windows.
     runtime: Runtime,
 }
 
-/// Runs the connection that `choices` describes.
+/// Simulates one HTTP/2 connection between the proxy and a remote peer, with every action chosen by the fuzz input
+/// `choices`.
 pub(crate) fn run<L: LocalPeer>(new: impl FnOnce() -> L, mut choices: Choices<'_>) {
     let runtime = Builder::new_current_thread()
         .enable_time()
@@ -282,7 +288,7 @@ impl<L: LocalPeer> Connection<L> {
         }
     }
 
-    /// Runs both sides until neither has anything left to do.
+    /// Runs the proxy and the simulated remote peer until neither has anything left to do.
     fn run_until_idle(&mut self) -> Result<(), Closed> {
         loop {
             self.run_woken_tasks();

@@ -92,7 +92,8 @@ fn parts(frame: Frame<'_>) -> (u8, u8, u32, &[u8]) {
     (frame.kind, frame.flags, frame.stream_id, frame.payload)
 }
 
-/// Splits a frame off the start of `bytes` with both decoders, and checks that they agree.
+/// Splits a frame off the start of `bytes` with both the real and the reference frame decoder, and checks that they
+/// agree.
 fn next_frame<'a>(bytes: &mut &'a [u8]) -> Option<Frame<'a>> {
     let all = *bytes;
     let is_too_long = all.len() >= 9 && all[..3] > [0, 0x40, 0][..];

@@ -90,7 +90,8 @@ fn is_flood(error: H2Error) -> bool {
     error == H2Error::Connection(h2::Reason::ENHANCE_YOUR_CALM)
 }
 
-/// Whether we accept these headers on purpose, although `h2` does not or reads them differently.
+/// Whether the proxy intentionally accepts these request headers, although the `h2` crate rejects them or interprets
+/// them differently.
 fn is_known_difference(headers: &[Header]) -> bool {
     let value = |wanted: &[u8]| headers.iter().find(|(name, _)| name == wanted).map(|(_, value)| value);
     // Paths may have the same characters as in HTTP/1.1, and CONNECT has none.
@@ -115,7 +116,8 @@ fn request_frames(stream_id: u32, block: &[u8], body: &[u8], choices: &mut Choic
     [header_frames(stream_id, block, body.is_empty(), choices), data].concat()
 }
 
-/// Delivers the frames of one request to our server. Returns the slot of its stream if its headers are valid.
+/// Delivers the frames of one request to the proxy's HTTP/2 server. Returns the stream's index in the stream table if
+/// the request headers are valid.
 fn recv_frames(server: &mut Server, mut frames: &[u8]) -> Result<Option<usize>, H2Error> {
     let mut slot = None;
     while let Some(frame) = split_frame(&mut frames) {
@@ -145,7 +147,8 @@ fn header_list(parts: &request::Parts) -> Vec<Header> {
     pseudo.chain(regular).collect()
 }
 
-/// Encodes a request as for a target, and checks what `h2` reads.
+/// Encodes a request as the proxy would when forwarding it upstream, and checks that a server from the `h2` crate
+/// decodes the same request.
 fn forward(head: &Head, stream_id: u32, body: &[u8], encoder: &mut Encoder, target: &mut ReferenceServer) {
     let mut headers = headers_of(head);
     // The proxy validates `Host` at a later stage.

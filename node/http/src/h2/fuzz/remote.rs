@@ -39,11 +39,12 @@ pub(crate) struct StreamHalf {
     pub(crate) body: Vec<u8>,
     pub(crate) has_ended: bool,
     pub(crate) is_reset: bool,
-    /// Window updates minus data, in bytes. The initial window is not included.
+    /// The net change of the stream's flow-control window, in bytes: WINDOW_UPDATE increments minus DATA sent. The
+    /// initial window is not included.
     credit: i64,
 }
 
-/// Everything that one side has sent.
+/// The fuzzer's record of everything that one side of an HTTP/2 connection has sent.
 pub(crate) struct Sender {
     pub(crate) streams: BTreeMap<u32, StreamHalf>,
     /// The connection-level send window of this side, and the initial send window of its streams, in bytes.
@@ -71,7 +72,7 @@ impl Sender {
         self.initial_window + self.streams.get(&stream_id).map_or(0, |stream| stream.credit)
     }
 
-    /// Records a frame of this side. Returns `None` if it cannot be decoded.
+    /// Records a frame sent by this side of the fuzzed connection. Returns `None` if the frame cannot be decoded.
     fn record(&mut self, frame: &Frame<'_>, receiver: &mut Sender) -> Option<()> {
         match frame.kind {
             DATA => {
@@ -217,12 +218,13 @@ impl RemotePeer {
         }
     }
 
-    /// Whether any frame but CONTINUATION is an error now.
+    /// Whether the simulated peer is in the middle of sending a header block, so that any frame other than CONTINUATION
+    /// would be an error.
     pub(super) fn is_in_header_block(&self) -> bool {
         self.sent.unfinished.is_some()
     }
 
-    /// The side that opens streams.
+    /// Returns the record of frames sent by the client, which is the side of the connection that opens streams.
     fn client(&self) -> &Sender {
         if self.role == Peer::Client { &self.sent } else { &self.received }
     }
@@ -232,7 +234,7 @@ impl RemotePeer {
         opened.map_or(1, |(stream_id, _)| (stream_id + 1) | 1)
     }
 
-    /// Returns the streams that were opened, and which this side has not reset.
+    /// Returns the IDs of the streams that were opened and that the simulated remote peer has not reset.
     fn streams(&self) -> Vec<u32> {
         let opened = self.client().streams.iter().filter(|(_, stream)| !stream.header_lists.is_empty());
         let is_live =
@@ -244,7 +246,8 @@ impl RemotePeer {
         self.sent.streams.get(&stream_id).is_some_and(|stream| stream.has_ended)
     }
 
-    /// Generates the next frames. Only raw frames can be connection errors; the others are at worst stream errors.
+    /// Generates the next frames that the simulated peer sends. Only frames with arbitrary raw content can cause a
+    /// connection error; the others cause at worst a stream error.
     pub(super) fn generate(&mut self, choices: &mut Choices<'_>) -> Vec<u8> {
         let (kind, streams) = (choices.below(16), self.streams());
         let stream = (!streams.is_empty()).then(|| choices.pick(&streams));
@@ -318,7 +321,7 @@ impl RemotePeer {
         }
     }
 
-    /// Returns frames that end all streams of this side.
+    /// Returns the frames that end all open streams of the simulated remote peer.
     pub(super) fn end_streams(&self) -> Vec<u8> {
         let open = self.streams().into_iter().filter(|stream_id| !self.has_ended(*stream_id));
         open.flat_map(|stream_id| encode(DATA, END_STREAM, stream_id, &[])).collect()

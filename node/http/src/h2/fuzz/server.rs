@@ -23,7 +23,8 @@ use crate::{
     pool::ObjectPool,
 };
 
-/// Serves any series of requests on one connection; see [`connection`](super::connection) for what is checked.
+/// Fuzz target for the HTTP/2 server: serves an arbitrary series of requests on one connection. See
+/// [`connection`](super::connection) for what is checked.
 pub fn h2_server(data: &[u8]) {
     let mut choices = Choices(data);
     let limits = Http2Limits {
@@ -56,7 +57,8 @@ impl Server {
         }
     }
 
-    /// Handles a frame. Returns the slot of the stream if the frame begins a valid request.
+    /// Handles a frame from the client. Returns the stream's index in the stream table if the frame begins a valid
+    /// request.
     pub(super) fn recv_frame(&mut self, frame: &Frame<'_>) -> Result<Option<usize>, H2Error> {
         if !is_valid_length(frame.kind, frame.flags, frame.payload.len()) {
             return Err(Reason::FRAME_SIZE_ERROR.into());

@@ -9,7 +9,7 @@ use crate::{h2::mux::RETAINED_BYTES_MAX, huffman, prefix_int};
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct DecodeError;
 
-pub struct Decoder {
+pub(crate) struct Decoder {
     table: DynamicTable,
     /// The maximum dynamic table size that the peer may use, in bytes.
     max_table_size: usize,
@@ -40,7 +40,7 @@ impl Decoder {
     /// Creates a decoder. `limit` is the advertised table size; the peer may use the default size until it acknowledges
     /// that setting.
     #[inline]
-    pub fn new(limit: usize) -> Decoder {
+    pub(crate) fn new(limit: usize) -> Decoder {
         Decoder {
             table: DynamicTable::new(),
             max_table_size: limit.max(DEFAULT_TABLE_BYTES),
@@ -54,7 +54,7 @@ impl Decoder {
     }
 
     /// Decodes a header block, and calls `on_header` for each header.
-    pub fn decode(
+    pub(crate) fn decode(
         &mut self,
         mut block: &[u8],
         mut on_header: impl FnMut(&[u8], &[u8]),
@@ -138,7 +138,8 @@ mod tests {
         Ok((lines, decoder.table.size))
     }
 
-    /// From RFC 7541 appendix C.4 and C.6: consecutive requests and responses with Huffman coding.
+    /// Tests the HPACK decoder with the examples of RFC 7541 appendix C.4 and C.6: consecutive requests and responses
+    /// with Huffman coding.
     #[test]
     fn the_rfc_examples_decode_correctly() {
         let mut decoder = Decoder::new(DEFAULT_TABLE_BYTES);

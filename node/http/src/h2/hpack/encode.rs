@@ -36,12 +36,21 @@ pub struct PseudoOptions {
 
 #[derive(Clone, Copy, Default)]
 struct CacheEntry {
-    /// The bits of the hash that are not used to choose the slot.
+    /// The bits of a header's hash that are not used to choose its slot in the encoder's cache. They distinguish
+    /// headers that map to the same slot.
     fingerprint: u32,
-    /// The insert count right after this header was inserted; 0 if it is not in the table.
+    /// The total number of insertions into the HPACK dynamic table right after this header was inserted; 0 if it is not
+    /// in the table.
     inserted_at: u32,
-    /// Whether the header was sent again since another header last hashed to its slot.
+    /// Whether this cached header was sent again since a different header last hashed to the same slot of the HPACK
+    /// encoder's cache.
     is_referenced: bool,
+}
+
+impl Default for Encoder {
+    fn default() -> Encoder {
+        Encoder::new()
+    }
 }
 
 impl Encoder {

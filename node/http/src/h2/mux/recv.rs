@@ -17,7 +17,6 @@ use tokio::{io::ReadBuf, time::Instant};
 
 use super::{DEFAULT_WINDOW, Mux, Peer, WINDOW_MAX};
 use crate::h2::{
-    Http2Limits,
     frame::H2Error,
     window::{self, Sample, UPDATE_INTERVAL_MAX, UPDATES_PER_WINDOW},
 };
@@ -191,7 +190,8 @@ impl Mux {
         Poll::Ready(n)
     }
 
-    /// Whether a client was sent its whole response. Only meaningful while it still sends its request.
+    /// Whether the whole response on a stream was sent before the client finished its request. Only meaningful while
+    /// the client is still sending that request.
     fn has_early_response(&self, slot: usize) -> bool {
         self.peer == Peer::Client && self.streams[slot].is_send_closed
     }
@@ -278,8 +278,8 @@ impl Mux {
         }
     }
 
-    /// Returns the window growth of a finished body to the budget once its buffer is drained. The stream itself may
-    /// stay open for much longer.
+    /// Returns the memory reserved for a stream's enlarged receive window to the memory budget, once its body is
+    /// complete and its buffer is drained. The stream itself may stay open for much longer.
     pub(super) fn release_if_drained(&mut self, slot: usize) {
         let stream = &mut self.streams[slot];
         if stream.growth > 0 && stream.recv_buf.is_empty() {
@@ -300,11 +300,12 @@ mod tests {
     use std::{rc::Rc, task::Waker, time::Duration};
 
     use super::*;
-    use crate::window_budget::WindowBudget;
+    use crate::{h2::Http2Limits, window_budget::WindowBudget};
 
     const CHUNK: [u8; 1024] = [0; 1024];
 
-    /// Returns a connection with windows of 64 chunks, and with streams 1 and 3 open in slots 0 and 1.
+    /// Returns a test connection whose flow-control windows hold 64 chunks of test data, with streams 1 and 3 open at
+    /// indices 0 and 1 of the stream table.
     fn connection() -> Mux {
         let limits = Http2Limits {
             stream_window_bytes: 65_536,
@@ -340,7 +341,7 @@ mod tests {
         assert!(mux.streams[0].recv_buf.capacity() <= 4 * CHUNK.len());
     }
 
-    /// Sends as much as the windows allow.
+    /// Delivers as much DATA on stream `id` as the flow-control windows allow.
     fn fill(mux: &mut Mux, id: u32) {
         while let Ok(n @ 1..) = usize::try_from(mux.streams[mux.find(id).unwrap()].recv_window) {
             let chunk = &CHUNK[..n.min(CHUNK.len())];

@@ -17,7 +17,7 @@ use crate::{
     head::Head,
 };
 
-/// Maximum number of body bytes that one stream may send per write cycle.
+/// Maximum number of body bytes that one stream may send per round of the send scheduler.
 const QUANTUM_BYTES: usize = 64 * 1024;
 
 impl Mux {
@@ -131,7 +131,8 @@ impl Mux {
         capacity.min(WRITE_BUF_BYTES.saturating_sub(waiting)).min(QUANTUM_BYTES - stream.cycle_bytes)
     }
 
-    /// Queues a stream for the next write cycle. A stream whose own window is closed is resumed by a WINDOW_UPDATE instead.
+    /// Queues a blocked stream for the next round of the send scheduler. A stream whose own flow-control window is
+    /// exhausted is resumed by a WINDOW_UPDATE instead.
     fn block_stream(&mut self, slot: usize) {
         let stream = &mut self.streams[slot];
         if stream.send_window > 0 && !std::mem::replace(&mut stream.is_blocked, true) {
@@ -139,7 +140,8 @@ impl Mux {
         }
     }
 
-    /// Resumes all streams that wait for send capacity, starved ones first.
+    /// Resumes all streams that wait for send capacity, starting with those that sent nothing in the current scheduling
+    /// round.
     pub(super) fn resume_blocked(&mut self) {
         if self.send_window <= 0 || self.blocked_starved.is_empty() && self.blocked.is_empty() {
             return;

@@ -86,7 +86,7 @@ pub(super) async fn peek_server_name(
     }
 }
 
-/// The result of a successful handshake.
+/// The result of a successful TLS handshake with a client.
 pub(super) struct Negotiated {
     pub(super) binding: Rc<LocalBinding>,
     pub(super) worker_config: Rc<WorkerConfig>,
@@ -96,10 +96,11 @@ pub(super) struct Negotiated {
     pub(super) guard: AdmittedConnection,
 }
 
-/// How far a connection has been admitted before its handshake.
+/// Which admission control checks a connection has passed before its TLS handshake.
 pub(crate) enum AdmissionState {
     Admitted(AdmittedConnection),
-    /// A connection on a shared port. It has only the node's permit until SNI selects the app.
+    /// A connection on a port that several apps share. It counts only against the node's connection limit until SNI
+    /// selects the app.
     NodePermit(ConnectionPermit),
 }
 

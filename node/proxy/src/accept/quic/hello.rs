@@ -13,14 +13,11 @@ use quinn_proto::{
     },
     transport_parameters::TransportParameters,
 };
-use rustls::{ServerConfig, server::ResolvesServerCertUsingSni};
 
 use crate::{
     accept::client_hello::{self, PeekResult},
     generation::split::SplitKey,
-    http::h3::endpoint::initial_crypto,
     port::{ListenerState, ServerName},
-    tls,
 };
 
 /// TLS alert for a server name that no app serves (RFC 6066 §3).

@@ -9,7 +9,7 @@ fn pair() -> (String, String) {
     (issuer.pem(), issuer.key().serialize_pem())
 }
 
-/// Returns the kind and first line of each object in a file, or the parse error.
+/// Returns the type and starting line number of each object in a PEM or DER file, or the parse error.
 fn parse_kinds(text: impl AsRef<[u8]>) -> Result<Vec<(Kind, usize)>, String> {
     let found = parse_items(&watch::strip_bom(text.as_ref().to_vec())).map_err(|error| error.to_string())?;
     Ok(found.iter().map(|item| (item.kind, item.line)).collect())

@@ -64,7 +64,7 @@ pub fn validate(config: &AppConfig, file: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// The values that a route sets or matches exactly.
+/// Iterates over the header values that a route sets, and the header and query values that it matches exactly.
 fn header_values(route: &RouteConfig) -> impl Iterator<Item = &str> {
     let edits = [&route.request_headers, &route.response_headers];
     let edited = edits.into_iter().flat_map(|edits| edits.set.iter().chain(&edits.add));

@@ -23,11 +23,11 @@ use crate::{
     secret::Secret,
 };
 
-/// How many hashes are computed at the same time.
+/// Maximum number of password hashes that are computed concurrently for Basic authentication.
 const CONCURRENT_HASHES_MAX: usize = 2;
 /// How many password checks may be pending, including those whose hash is being computed.
 const PENDING_CHECKS_MAX: usize = 256;
-/// How many verification results are cached, across both halves of the cache.
+/// Maximum number of cached password verification results, across both halves of the cache.
 const CACHE_ENTRIES_MAX: usize = 10_000;
 /// How long a verification result is cached. The password is then verified again, although its hash cannot have changed.
 const CACHE_TTL: Duration = Duration::from_secs(300);
@@ -249,7 +249,7 @@ fn parse_credentials(authorization: &[u8]) -> Option<(String, Vec<u8>)> {
     Some((String::from_utf8(decoded).ok()?, password))
 }
 
-/// A cache of verification results, in two halves: when the newer one is full, it replaces the older one.
+/// A cache of password verification results, in two halves: when the newer one is full, it replaces the older one.
 #[derive(Default)]
 struct VerdictCache {
     newer: HashMap<Fingerprint, (bool, Instant)>,

@@ -90,7 +90,7 @@ pub(super) struct CheckResponse {
     denied: Option<DeniedHttpResponse>,
     #[prost(message, optional, tag = "3")]
     ok: Option<OkHttpResponse>,
-    /// Set if the service failed to reach a decision. Holds the response for the client.
+    /// The response for the client, set if the authorization service failed to reach a decision.
     #[prost(message, optional, tag = "5")]
     error: Option<DeniedHttpResponse>,
 }
@@ -190,7 +190,7 @@ pub(super) async fn authorize<C: Downstream>(
     apply_check_response(verdict, request, auth_headers).map_err(ProxyError::from_response)
 }
 
-/// Builds the `CheckRequest` for a client request. Pure.
+/// Builds the `ext_authz` `CheckRequest` message for a client request.
 fn build_check_request(request: &Head, client_info: &ClientInfo) -> CheckRequest {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let mut header_map = HashMap::<String, String>::new();
@@ -219,12 +219,10 @@ fn build_check_request(request: &Head, client_info: &ClientInfo) -> CheckRequest
     CheckRequest { attributes: Some(attributes) }
 }
 
-/// Applies the service's changes to the request, and collects its response headers in `auth_headers`. `Err`: the
-/// response that denies the request. If the verdict has no status, the request is allowed only if there is an `ok`
-/// part.
-///
-/// Where Envoy's documentation is unclear, this follows Envoy 1.40: by default headers are overwritten on requests and
-/// appended to responses, and removals are applied last. Pure.
+/// Applies the authorization service's changes to the request, and collects its response headers in `auth_headers`.
+/// Returns `Err` with the response for the client if the request is denied. If the `CheckResponse` has no status, the
+/// request is allowed only if there is an `ok` part. Where Envoy's documentation is unclear, this follows Envoy 1.40:
+/// by default headers are overwritten on requests and appended to responses, and removals are applied last.
 fn apply_check_response(
     verdict: CheckResponse,
     request: &mut Head,
@@ -270,7 +268,8 @@ fn apply_check_response(
 }
 
 impl HeaderOption {
-    /// Adds the header to `mutations`. `default_action`: used if the service does not specify an action.
+    /// Adds this header to `mutations`. `default_action` is used if the authorization service does not specify an
+    /// append action.
     fn add_to(self, mutations: &mut HeaderMutations, default_action: AppendAction) {
         let HeaderOption { header: Some(HeaderValue { key, value, raw_value }), append, append_action } =
             self

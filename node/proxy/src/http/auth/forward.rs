@@ -49,8 +49,8 @@ impl ForwardAuth {
     }
 }
 
-/// Builds the subrequest: a GET with the request's headers but without its body. The request's method, host and path
-/// are sent in `X-Forwarded-*` headers, as in Traefik and in nginx-based gateways. Pure.
+/// Builds the forward auth subrequest: a GET with the client request's headers but without its body. The original
+/// method, host and path are sent in `X-Forwarded-*` headers, as in Traefik and in nginx-based gateways.
 fn build_request(path: &str, request: &Head, client_info: &ClientInfo) -> Vec<u8> {
     let mut out = Vec::with_capacity(512);
     let mut push = |pieces: &[&[u8]]| pieces.iter().for_each(|piece| out.extend_from_slice(piece));
@@ -73,7 +73,7 @@ fn build_request(path: &str, request: &Head, client_info: &ClientInfo) -> Vec<u8
     out
 }
 
-/// Converts the authorization service's response into the response for the client. Pure.
+/// Converts the authorization service's denial into the response for the client.
 fn denial_response(response: &Head, body: &[u8]) -> LocalResponse {
     let mut header_lines = Vec::new();
     for header in response.iter().filter(|header| is_forwardable_header(response, header.name)) {

@@ -13,9 +13,7 @@ use std::{
 use arc_swap::{ArcSwap, ArcSwapOption};
 use bytes::Bytes;
 use http::{Request, Uri, header};
-use http_body_util::{BodyExt as _, Empty, Limited};
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
+use http_body_util::Empty;
 use rustls::ClientConfig;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -36,13 +34,13 @@ use crate::{
     upstream::one_shot,
 };
 
-/// Total timeout of one fetch.
+/// Total timeout of one JWKS fetch.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of a JWKS, in bytes. A set of a hundred keys is about 100 KiB.
 const JWKS_BYTES_MAX: usize = 1024 * 1024;
-/// Delay after the first failed fetch. It doubles with each failure, up to the refresh interval.
+/// Delay after the first failed JWKS fetch. It doubles with each failure, up to the refresh interval.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
-/// Maximum time between two fetches, regardless of the server's `Cache-Control`.
+/// Maximum time between two JWKS fetches, regardless of the server's `Cache-Control`.
 const AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// The latest JWKS of an app, and the state needed to refresh it.
@@ -50,7 +48,7 @@ pub(super) struct JwksCache {
     source: JwksSource,
     key_set: ArcSwapOption<KeySet>,
     refresh_requested: Notify,
-    /// Number of finished fetches, including failed ones.
+    /// Number of finished JWKS fetches, including failed ones.
     fetch_count: watch::Sender<u64>,
 }
 
@@ -60,8 +58,8 @@ pub(super) enum JwksSource {
     Url { uri: Uri, tls: Option<Arc<RootCerts>> },
 }
 
-/// The CA certificates that the JWKS server's certificate is verified against. The control side reloads their file when
-/// it changes.
+/// The CA certificates that the JWKS server's certificate is verified against. The proxy's control plane reloads their
+/// file when it changes.
 pub(super) struct RootCerts {
     /// Path of the CA bundle; empty for the system's root certificates.
     file: PathBuf,
@@ -227,7 +225,7 @@ impl JwksCache {
         self.fetch_count.subscribe()
     }
 
-    /// Requests a refresh, and waits until a fetch has finished since `watch` was subscribed.
+    /// Requests a JWKS refresh, and waits until a fetch has finished since `watch` was subscribed.
     pub(super) async fn refetch(&self, mut watch: watch::Receiver<u64>) {
         self.refresh_requested.notify_one();
         // The sender lives as long as `self`, so this cannot fail.
@@ -277,7 +275,7 @@ impl JwksCache {
         }
     }
 
-    /// Waits until a refresh is requested, but at least until `min_interval` after `started`.
+    /// Waits until a JWKS refresh is requested, but at least until `min_interval` after `started`.
     async fn wait_for_refresh_request(&self, started: Instant, min_interval: Duration) {
         let min_interval =
             if self.key_set.load().is_some() { min_interval } else { min_interval.min(INITIAL_BACKOFF) };

@@ -35,7 +35,7 @@ const NON_ACCESS_TYPES: [&str; 8] = [
 pub(super) struct KeySet {
     named: BTreeMap<String, Vec<Key>>,
     unnamed: Vec<Key>,
-    /// The keys that are not used, each with the reason.
+    /// The JWKS keys that were skipped as unusable, each with the reason.
     pub(super) skipped: Vec<String>,
 }
 
@@ -57,7 +57,7 @@ pub(super) enum JwtError {
     Critical,
     /// The token's `typ` shows that it is not an access token.
     Type,
-    /// The token's key is not in the set. A newer set may have it.
+    /// The token's signing key is not in the cached JWKS. A refreshed JWKS may have it.
     UnknownKey,
     Signature,
     Expired,
@@ -207,7 +207,7 @@ pub(super) fn extract_token<'a>(header_name: &str, value: &'a [u8]) -> Option<&'
     }
 }
 
-/// Verifies a token's signature and claims at `now`, in seconds since the Unix epoch. Pure.
+/// Verifies a JWT's signature and claims at `now`, in seconds since the Unix epoch.
 pub(super) fn verify_token(token: &str, keys: &KeySet, config: &JwtConfig, now: f64) -> Result<(), JwtError> {
     if token.len() > TOKEN_BYTES_MAX {
         return Err(JwtError::Malformed);

@@ -4,9 +4,9 @@ use std::borrow::Cow;
 
 use crate::http::path::form_decoded;
 
-/// Sets and removes parameters in the query of `target`. A parameter in `set` replaces all parameters of the same name,
-/// or is appended; then those in `remove` are removed. Names are compared after percent-decoding, so that `%74oken`
-/// does not escape the removal of `token`. Pure.
+/// Sets and removes parameters in the query of the request target `target`. A parameter in `set` replaces all
+/// parameters of the same name, or is appended; then those in `remove` are removed. Names are compared after
+/// percent-decoding, so that `%74oken` does not escape the removal of `token`.
 pub(super) fn update(target: &str, set: &[(String, String)], remove: &[String]) -> String {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let original = query.split('&').filter(|pair| !pair.is_empty());

@@ -1,5 +1,5 @@
 use flotilla_http::h1::{CHUNK_LINE_MAX, TRAILER_BYTES_MAX};
-use tokio::io::ReadBuf;
+use tokio::io::{AsyncRead, ReadBuf};
 
 use super::*;
 
@@ -152,7 +152,7 @@ impl BodySource for FullBody<'_> {
     }
 }
 
-/// A writer that accepts at most `.1` bytes per write.
+/// A test writer that accepts only a given number of bytes per write.
 struct SlowWriter(Vec<u8>, usize);
 
 impl BodyIo for SlowWriter {}

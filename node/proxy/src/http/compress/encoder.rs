@@ -19,7 +19,7 @@ const BROTLI_BUFFER_BYTES: usize = 4096;
 pub(super) enum Encoder {
     Gzip(GzEncoder<Vec<u8>>),
     Zstd(zstd::stream::write::Encoder<'static, Vec<u8>>),
-    /// Boxed, because the Brotli encoder is several times larger than the others.
+    /// A Brotli encoder. Boxed, because it is several times larger than the gzip and zstd encoders.
     Brotli(Box<CompressorWriter<Vec<u8>>>),
     /// The stream is finished; holds the remaining output.
     Done(Vec<u8>),

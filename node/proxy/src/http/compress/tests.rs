@@ -125,7 +125,7 @@ fn response_headers_reflect_the_chosen_coding() {
     }
 }
 
-/// A body in pieces, with pauses between them that last until the test ends them.
+/// A test body that arrives in chunks, and pauses between them until the test resumes it.
 struct PausingBody {
     remaining: VecDeque<Option<Vec<u8>>>,
     current: Vec<u8>,

@@ -12,12 +12,12 @@ use http::{HeaderName, HeaderValue};
 use tokio::time::Instant;
 
 use super::properties;
-use crate::{http::headers, port::info::ConnectionInfo};
+use crate::port::info::ConnectionInfo;
 
 /// Longest `:path` that a filter may set, in bytes.
 const PATH_BYTES_MAX: usize = 64 * 1024;
 
-/// A request and its response as exposed to filters. They can access it until the request is complete.
+/// A request and its response as exposed to WebAssembly filters, which can access both until the request is complete.
 pub(crate) struct FilterContext {
     info: RequestInfo,
     state: Mutex<ContextState>,
@@ -88,12 +88,13 @@ pub(super) fn is_end_to_end(tag: KnownHeader, name: &[u8]) -> bool {
     tag == KnownHeader::ContentLength || tag.is_editable(name)
 }
 
-/// Whether filters can read a header. They recognize WebSocket and gRPC by `upgrade` and `te`.
+/// Whether filters can read a header. `upgrade` and `te` are readable, because filters use them to recognize WebSocket
+/// and gRPC.
 fn is_visible(field: &HeaderField<'_>) -> bool {
     is_end_to_end(field.kind, field.name) || matches!(field.kind, KnownHeader::Upgrade | KnownHeader::Te)
 }
 
-/// Returns the length of [`pairs`].
+/// Returns the number of headers, including pseudo-headers, that [`pairs`] returns.
 pub(super) fn count(head: &Head) -> usize {
     let pseudo_headers = if head.status() == 0 { 4 } else { 1 };
     pseudo_headers + head.iter().filter(is_visible).count()
@@ -139,7 +140,7 @@ pub(super) fn value(head: &Head, is_secure: bool, name: &[u8]) -> Option<Vec<u8>
     named.find(is_visible).map(|field| field.value.to_vec())
 }
 
-/// Whether the response to this method is framed differently from other responses.
+/// Whether the response to a request with this method has special body framing, as for HEAD and CONNECT.
 fn affects_response_framing(method: &[u8]) -> bool {
     matches!(method, b"HEAD" | b"CONNECT")
 }

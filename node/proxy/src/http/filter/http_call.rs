@@ -20,10 +20,11 @@ use crate::{
     worker::Worker,
 };
 
-/// Largest response body, in bytes. A larger one makes the call fail.
+/// Largest response body of an HTTP call made by a filter, in bytes. A larger body makes the call fail.
 const RESPONSE_BYTES_MAX: u64 = 4 << 20;
 
-/// Serializes the call as an HTTP/1.1 request head. `None`: a pseudo-header is missing, or a name or value is invalid.
+/// Serializes a filter's HTTP call as an HTTP/1.1 request head. `None`: a pseudo-header is missing, or a name or value
+/// is invalid.
 fn serialize_request(call: &Call) -> Option<Vec<u8>> {
     let header =
         |name: &[u8]| call.fields.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_slice());
@@ -46,8 +47,8 @@ fn serialize_request(call: &Call) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// The response that a filter receives when its call fails. Envoy does the same, and many filters cannot handle a
-/// response without a status.
+/// Builds the error response that a filter receives when its HTTP call fails. Envoy also synthesizes one, and many
+/// filters cannot handle a response without a status.
 fn error_response(error: &ProxyError) -> CallResponse {
     let (status, message) = error.status_and_body();
     let status: &[u8] = if status == 504 { b"504" } else { b"503" };
@@ -55,7 +56,8 @@ fn error_response(error: &ProxyError) -> CallResponse {
     CallResponse { fields, body: message.into_owned().into_bytes(), trailers: Pairs::new() }
 }
 
-/// Sends the call to its pool. `None`: the call is invalid, or the response was incomplete.
+/// Sends a filter's HTTP call to the upstream pool that it names. `None`: the call is invalid, or the response was
+/// incomplete.
 pub(super) async fn run(
     worker: &Rc<Worker>,
     worker_config: &Rc<WorkerConfig>,

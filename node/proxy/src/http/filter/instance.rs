@@ -31,15 +31,16 @@ const FAIL_OPEN_STARTS_MAX: u64 = 3;
 /// A shared handle to a filter instance. A request keeps the instance that it started with, even if that has failed.
 pub(super) type InstanceHandle = Rc<RefCell<Instance>>;
 
-/// A filter on one worker.
+/// The state of one WebAssembly filter on one worker thread.
 pub(crate) struct LocalFilter {
     pub(super) filter: Arc<Filter>,
     instance: RefCell<Option<InstanceHandle>>,
     /// The total number of WebAssembly instances of the filter that this worker has used.
     starts: Cell<u64>,
-    /// The ports and generations that use the filter, newest last. HTTP calls outside of a request use one of them.
+    /// The worker configurations, one per port and generation, that use the filter, newest last. HTTP calls made
+    /// outside of a request use one of them.
     worker_configs: RefCell<Vec<Weak<WorkerConfig>>>,
-    /// The tick period and the number of queues that the filter most recently subscribed to.
+    /// The timer period that the filter last set, and the number of shared queues that it has subscribed to.
     subscriptions: Cell<(Option<Duration>, usize)>,
     /// Wakes the [`run_event_loop`] task, including when this filter is dropped.
     changed: Rc<Notify>,
@@ -63,7 +64,8 @@ impl LocalFilter {
         Arc::ptr_eq(&self.filter, filter)
     }
 
-    /// Returns this worker's instance, after replacing one that has failed. `None`: the next one is still starting.
+    /// Returns this worker's instance of the filter, replacing it first if it has failed. `None`: the replacement is
+    /// still starting.
     pub(super) fn current_instance(
         self: &Rc<Self>,
         worker: &Rc<Worker>,
@@ -92,7 +94,8 @@ impl LocalFilter {
         Some(fresh)
     }
 
-    /// Waits until this worker has an instance. `None`: the filter fails to start, or keeps failing and is fail-open.
+    /// Waits until this worker has an instance of the filter. `None`: the filter fails to start, or keeps failing and
+    /// is fail-open.
     pub(super) async fn wait_for_instance(
         self: &Rc<Self>,
         worker: &Rc<Worker>,
@@ -130,7 +133,7 @@ impl LocalFilter {
     }
 
     /// Starts the HTTP calls and applies the timer and queue changes that the filter requested in its last callback.
-    /// `worker_config`: that of the filter's app.
+    /// `worker_config` is the configuration of the filter's app.
     pub(super) fn dispatch_pending(
         self: &Rc<Self>,
         worker: &Rc<Worker>,

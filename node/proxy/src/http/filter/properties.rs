@@ -139,7 +139,7 @@ fn connection(connection: &ConnectionInfo, name: &[u8]) -> Value {
     }
 }
 
-/// Formats a name as RFC 4514 §2 does: the last component first, and special characters escaped.
+/// Formats an X.509 distinguished name as in RFC 4514 §2: the last component first, and special characters escaped.
 fn distinguished_name(name: &X509Name<'_>) -> String {
     let registry = x509_parser::objects::oid_registry();
     let component = |attribute: &x509_parser::x509::AttributeTypeAndValue<'_>| {

@@ -10,7 +10,6 @@ use http::Method;
 
 use super::{Exchange, RequestBuffers};
 use crate::{
-    access_log::RecordBuilder,
     config::{HashOn, RateKey},
     generation::state::WorkerConfig,
     http::{
@@ -57,7 +56,7 @@ pub(super) struct RoutedRequest {
     pub(super) expects_continue: bool,
 }
 
-/// Whether a path needs more than byte comparisons.
+/// Whether a request path can be matched against routes byte by byte, or needs decoding and ambiguity checks.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum PathKind {
     /// The path has only one interpretation, or the app sets `raw_paths`.
@@ -116,7 +115,8 @@ pub(super) fn parse<C: Downstream>(
     Ok(ParsedRequest { method: method.unwrap_or_default(), body })
 }
 
-/// Puts the normalised path into the head, and removes aliases of the headers that the proxy sets.
+/// Replaces the request's path with its normalised form, and removes alternative spellings of the headers that the
+/// proxy sets.
 pub(super) fn normalize(exchange: &mut Exchange, request: &mut Head) -> PathKind {
     request.remove_reserved_aliases();
     // The target of a CONNECT is a host, not a path.
@@ -247,8 +247,8 @@ pub(super) fn limit_rate<C: Downstream>(
     }
 }
 
-/// Sets `Client-Cert` (RFC 9440) to the verified certificate. What the client has sent under that name is removed, unless
-/// it is a trusted proxy and the app verifies no certificates itself.
+/// Sets the `Client-Cert` header (RFC 9440) to the verified client certificate. A `Client-Cert` header sent by the
+/// client is removed, unless the client is a trusted proxy and the app verifies no certificates itself.
 pub(super) fn client_certificate<C: Downstream>(
     connection: &Connection<C>,
     exchange: &Exchange,
@@ -292,7 +292,7 @@ pub(super) async fn authorize<C: Downstream>(
     result
 }
 
-/// Replaces the headers that describe the client's hop by those of the next one, and adds the request id.
+/// Replaces the request's hop-by-hop and forwarding headers with those for the upstream hop, and adds the request id.
 pub(super) fn proxy_headers<C: Downstream>(
     connection: &Connection<C>,
     exchange: &Exchange,
@@ -436,8 +436,8 @@ fn direct_response(response: Option<Arc<LocalResponse>>) -> ProxyError {
     response.map_or(ProxyError::BadRequest(BadRequest::MissingHost), ProxyError::LocalResponse)
 }
 
-/// Picks the pool of a traffic split: the one that the client has logged in to, else that of its sticky session, else
-/// by weight.
+/// Picks the pool of a traffic split: the one with a connection that the client has authenticated (NTLM or Negotiate),
+/// else that of its sticky session, else by weight.
 fn choose_pool<C: Downstream>(
     connection: &Connection<C>,
     worker_config: &WorkerConfig,

@@ -30,7 +30,7 @@ pub(super) struct DownstreamBody<'a, C> {
 }
 
 impl<C> DownstreamBody<'_, C> {
-    /// The filters, if the body goes through them.
+    /// Returns the filter chain if the request body is passed through it.
     fn body_filters(&self) -> Option<&FilterChain> {
         self.filter_chain.as_deref().filter(|chain| chain.filters_body(Direction::Request))
     }

@@ -22,7 +22,8 @@ use crate::{
 /// How long the rest of a request is discarded after its response, before the stream is reset. It is short, because
 /// browsers report the response only once their upload has ended.
 const DISCARD_TIME_MAX: Duration = Duration::from_secs(2);
-/// Maximum number of request bytes to discard. It is more than a client can send before it receives the response.
+/// Maximum number of request body bytes to discard after an early response. This exceeds what a client can send before
+/// it receives the response.
 const DISCARD_BYTES_MAX: u64 = 2 * GROWN_BYTES_MAX;
 
 /// Discards the rest of a request whose response was already sent, up to a time and size limit. RFC 9113 §8.1
@@ -45,7 +46,8 @@ impl Downstream for ServerStream {
     const IS_FRAMED: bool = true;
     const VERSION: Option<&'static str> = Some("HTTP/2.0");
 
-    /// Boxes the future, so that its memory is freed before a long-running response body is streamed.
+    /// Boxes the future that handles a request up to its response head, so that its memory is freed before a
+    /// long-running response body is streamed.
     fn maybe_box<F: Future>(future: F) -> impl Future<Output = F::Output> {
         Box::pin(future)
     }

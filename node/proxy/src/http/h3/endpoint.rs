@@ -8,7 +8,6 @@ use ring::{
     rand::{SecureRandom as _, SystemRandom},
 };
 use rustls::server::ResolvesServerCertUsingSni;
-use tokio::time::timeout;
 
 use crate::{
     config::Http2Limits,

@@ -46,7 +46,8 @@ pub(crate) const TRAILER_BYTES_MAX: usize = 8 * 1024;
 const LOCAL_HEAD_BYTES_MAX: usize = 64 * 1024;
 /// How long a client may pause in a request body that is being discarded, before STOP_SENDING is sent.
 const DISCARD_PAUSE_MAX: Duration = Duration::from_secs(5);
-/// Maximum size of a response whose delivery is not awaited: it is sent at once, and retransmitted at once if lost.
+/// Largest response, in bytes, for which the proxy does not wait for delivery: such a response is sent at once, and
+/// retransmitted at once if lost.
 const SMALL_RESPONSE_BYTES: u64 = 12 * 1024;
 /// How long an incomplete response gets for delivery before the stream is reset, which discards unsent data.
 const RESET_DELAY: Duration = Duration::from_millis(300);
@@ -102,7 +103,7 @@ enum RecvState {
 
 /// The next item read from a request stream.
 enum RecvEvent {
-    /// Body bytes are available at the start of `data`.
+    /// Request body bytes are available at the start of the stream's receive buffer, `data`.
     Data,
     /// A complete QPACK-encoded header block.
     Headers(Vec<u8>),
@@ -138,7 +139,7 @@ struct SendHalf {
     payload_left: u64,
     /// Total number of bytes written to the stream.
     bytes_written: u64,
-    /// Completes when the client sends STOP_SENDING or the connection closes.
+    /// A future that completes when the client sends STOP_SENDING or the connection closes.
     stop_future: Option<Pin<Box<dyn Future<Output = ()>>>>,
 }
 
@@ -250,8 +251,8 @@ impl StreamIo {
         self.output.bytes_written
     }
 
-    /// Waits until the client has the whole response, for as long as it makes progress: closing an idle connection
-    /// discards what is still in flight. Meanwhile the rest of the request is discarded.
+    /// Waits until the client has received the whole response, as long as delivery makes progress, because closing an
+    /// idle connection discards data still in flight. Meanwhile the rest of the request is discarded.
     pub(super) async fn finish(&mut self, worker: &Worker, timer: &Timer) {
         let StreamIo { input, output, window_share, .. } = self;
         let connection = input.connection.clone();

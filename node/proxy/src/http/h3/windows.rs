@@ -16,11 +16,12 @@ use quinn::{Connection, VarInt};
 
 use crate::config::Http2Limits;
 
-/// The receive window of a stream while the budget has headroom, in bytes: 150 Mbit/s at a round-trip time of 100 ms.
+/// The medium receive window of a stream, in bytes, used while the flow-control memory budget has headroom. It allows
+/// 150 Mbit/s at a round-trip time of 100 ms.
 const MEDIUM_BYTES: u32 = 2 << 20;
-/// The receive window of a stream while the budget covers it for all streams of a connection, in bytes. Linux limits a
-/// TCP sender to this size too. More is not safe: quinn closes a connection at 1,024 gaps in a stream, which the loss
-/// at the end of slow start can leave in a larger window.
+/// The large receive window of a stream, in bytes, used while the flow-control memory budget covers it for all streams
+/// of a connection. Linux limits a TCP sender to this size too. More is not safe: quinn closes a connection at 1,024
+/// gaps in a stream, which packet loss at the end of slow start can leave in a larger window.
 const LARGE_BYTES: u32 = 4 << 20;
 /// The initial and the maximum send window of a connection: how many response bytes may be unsent or unacknowledged.
 pub(crate) const SEND_BYTES: u64 = 1 << 20;
@@ -31,14 +32,15 @@ const STEP_BYTES: u64 = 64 << 10;
 /// The receive window of the streams of a connection.
 #[derive(Clone, Copy)]
 pub(crate) enum StreamWindow {
-    /// The configured size, which takes nothing from the budget.
+    /// The configured stream receive window, which is not charged to the flow-control memory budget.
     Initial,
     Medium,
     Large,
 }
 
 impl StreamWindow {
-    /// Chooses the window for a new connection. Half of the budget is left to the connections that are already open.
+    /// Chooses the stream receive window for a new connection. Half of the flow-control memory budget is left to the
+    /// connections that are already open.
     pub(crate) fn choose(budget: &WindowBudget, limits: &Http2Limits) -> StreamWindow {
         if !budget.has_headroom() {
             StreamWindow::Initial
@@ -65,8 +67,8 @@ pub(crate) fn initial_receive_window(limits: &Http2Limits) -> VarInt {
     VarInt::from_u64(bytes).unwrap_or(VarInt::MAX)
 }
 
-/// Returns the connection window that stays open with this many unread bytes. quinn sends new credit only when it
-/// amounts to an eighth of the window.
+/// Returns the connection receive window needed to keep the client from being blocked while this many bytes are unread.
+/// quinn sends new flow-control credit only when it amounts to an eighth of the window.
 fn window_for(buffered: u64) -> u64 {
     buffered.saturating_add(buffered.div_ceil(7))
 }
@@ -75,10 +77,12 @@ fn window_for(buffered: u64) -> u64 {
 pub(super) struct Windows {
     quic: Connection,
     initial_receive_window: u64,
-    /// How many bytes a stream may buffer without the budget, and with it.
+    /// How many bytes a stream may buffer without drawing on the flow-control memory budget; `stream_max` is the limit
+    /// when it does.
     stream_initial: u64,
     stream_max: u64,
-    /// How many bytes all uploads can buffer beyond `stream_initial` each.
+    /// Total bytes of the connection's receive window that request bodies have reserved beyond the initial window of
+    /// each stream.
     claimed: Cell<u64>,
     receive_growth: RefCell<Reservation>,
     /// The number of open streams that have adjusted the send window.
@@ -106,8 +110,8 @@ impl Windows {
         }
     }
 
-    /// Adjusts the receive window to what the uploads have claimed. Advertised credit cannot be revoked, so the window
-    /// shrinks by no more than the `read` bytes that have just used it.
+    /// Adjusts the connection's receive window to the total that request bodies have reserved. Advertised flow-control
+    /// credit cannot be revoked, so the window shrinks by at most the `read` bytes just consumed.
     fn adjust_receive_window(&self, read: u64) {
         let mut growth = self.receive_growth.borrow_mut();
         let before = growth.bytes();
@@ -131,13 +135,14 @@ impl Windows {
 /// One stream's share of the connection's [`Windows`]. It is released on drop.
 pub(super) struct WindowShare {
     windows: Rc<Windows>,
-    /// Bytes of the request body that had not been read at the last adjustment; `u64::MAX` if the length is unknown.
+    /// Bytes of the request body that had not been read at the last receive window adjustment; `u64::MAX` if the length
+    /// is unknown.
     remaining: u64,
-    /// Bytes of the request body that were read since the last adjustment.
+    /// Bytes of the request body that were read since the last receive window adjustment.
     read: u64,
-    /// This stream's part of [`Windows::claimed`].
+    /// How many bytes of the connection's receive window this stream has reserved; included in [`Windows::claimed`].
     claimed: u64,
-    /// Bytes of the response that had been written at the last adjustment.
+    /// Bytes of the response that had been written at the last send window adjustment.
     written: u64,
 }
 

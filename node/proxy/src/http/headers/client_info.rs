@@ -32,7 +32,7 @@ pub(crate) struct ClientInfo {
     is_peer_trusted: bool,
     /// Whether the trusted proxy also reported the client's scheme.
     has_forwarded_scheme: bool,
-    /// `ip` as text. 39 bytes fit every address, because IPv4-mapped addresses are written as IPv4.
+    /// The client's IP address as text. 39 bytes fit every address, because IPv4-mapped addresses are written as IPv4.
     ip_text: [u8; 39],
     ip_text_len: u8,
 }
@@ -49,7 +49,8 @@ struct PeerInfo {
 }
 
 impl ClientInfo {
-    /// Creates the info for a direct peer. `local_port` is the port that it connected to, `is_secure` whether it uses TLS.
+    /// Creates the client info for a directly connected peer. `local_port` is the port that it connected to,
+    /// `is_secure` whether it uses TLS.
     pub(crate) fn new(client: SocketAddr, local_port: u16, is_secure: bool) -> ClientInfo {
         ClientInfo::with_address_kind(client, AddressKind::Peer, local_port, is_secure)
     }
@@ -110,7 +111,8 @@ impl ClientInfo {
         std::str::from_utf8(self.client_ascii()).expect("an address is ASCII")
     }
 
-    /// Like [`ClientInfo::client`], without the cost of validating UTF-8.
+    /// Returns the client's address as ASCII bytes. Unlike [`ClientInfo::client`], it avoids the cost of validating
+    /// UTF-8.
     pub(crate) fn client_ascii(&self) -> &[u8] {
         &self.ip_text[..usize::from(self.ip_text_len)]
     }

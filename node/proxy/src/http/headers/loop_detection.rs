@@ -12,7 +12,8 @@ use super::super::direct_response::LocalResponse;
 
 const MAX_FORWARDS: &str = "Max-Forwards";
 
-/// The header that lists the proxies passed. `Via` would work too, but nginx disables compression for requests with it.
+/// The name of the header that lists the proxies a request has passed through, for loop detection. `Via` would work
+/// too, but nginx disables compression for requests with it.
 const CDN_LOOP: &str = "CDN-Loop";
 /// This proxy's identifier in `CDN-Loop`. It is the same for all fleets, because a loop may pass through any of them.
 const CDN_ID: &[u8] = b"flotilla";
@@ -60,7 +61,8 @@ fn options_response() -> LocalResponse {
     LocalResponse { status: 200, header_lines: b"Content-Type: text/plain\r\n".to_vec(), body }
 }
 
-/// Echoes the request as received, without cookies and credentials (RFC 9110 §9.3.8).
+/// Builds the response to TRACE, which echoes the request as received, without cookies and credentials (RFC 9110
+/// §9.3.8).
 fn trace_response(request: &Head) -> LocalResponse {
     let mut echoed = request.clone();
     echoed.retain(|header| {

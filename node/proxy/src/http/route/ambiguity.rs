@@ -6,10 +6,11 @@ use crate::http::{headers::BadRequest, path};
 /// The components that make decisions based on the request path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PathConsumers {
-    /// Only routes, which can be matched again for every interpretation of the path.
+    /// Only routes depend on the request path. They can be matched again for each way in which an upstream server may
+    /// interpret it.
     Routes,
-    /// Also an authorization service, a filter or a layer. These are called once, with the normalised path, so every
-    /// interpretation must have the same segments as that path.
+    /// An authorization service, a filter or a layer also depends on the request path. These are called once, with the
+    /// normalised path, so every way in which an upstream server may interpret the path must give the same segments.
     External,
 }
 
@@ -47,10 +48,10 @@ impl Router {
         Ok((route, if is_sent_safe { SafePath::AsSent } else { SafePath::Normalized }))
     }
 
-    /// Returns the route of `/a.css` for `/a.css;jsessionid=1`, if it does everything that `route` does and adds only
-    /// response header edits. Then no header that either interpretation requires is missing.
-    ///
-    /// The opposite case stays ambiguous: `/account;x.css` must not get the `Cache-Control` of a route for style sheets.
+    /// For a path with final parameters, such as `/a.css;jsessionid=1`, returns the route that matches it without them
+    /// (`/a.css`), provided that it differs from `route` only by additional response header edits. The response then
+    /// has the headers of both routes. The opposite case stays ambiguous: `/account;x.css` must not get the
+    /// `Cache-Control` of a route for style sheets.
     fn route_without_parameters(&self, request: &RouteRequest<'_>, route: Route<'_>) -> Option<Route<'_>> {
         let path = path::without_final_parameters(request.path).filter(|_| !self.has_per_route_rate_limit)?;
         let other = self.route(&RouteRequest { path, eval_failures: None, ..*request })?;

@@ -8,7 +8,8 @@ use flotilla_http::head::Head;
 
 use crate::upstream::hash_key;
 
-/// Appended to the name of the session cookie. Using a suffix keeps a prefix such as `__Host-` in effect.
+/// The suffix that is appended to the session cookie's name to name the pool affinity cookie. Using a suffix keeps a
+/// prefix such as `__Host-` in effect.
 const SUFFIX: &str = "-flotilla-pool";
 
 /// The affinity cookie for one pool of a traffic split.
@@ -31,7 +32,8 @@ impl PoolCookie {
         hash_key::find_cookie(header_values(request, "cookie"), &self.name) == Some(self.value.as_bytes())
     }
 
-    /// Adds this cookie to a response, once for each `Set-Cookie` header that sets or deletes the session cookie.
+    /// Adds the pool affinity cookie to a response, once for each `Set-Cookie` header that sets or deletes the target's
+    /// session cookie.
     pub(crate) fn add_to(&self, response: &mut Head) {
         let attributes = |line: &[u8]| {
             let (pair, attributes) = line.split_at(memchr::memchr(b';', line).unwrap_or(line.len()));

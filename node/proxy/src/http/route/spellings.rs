@@ -8,9 +8,10 @@ use crate::http::path;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Spellings {
     None,
-    /// The path as it was sent, and [`path::alternate_spellings`].
+    /// Also match the path as the client sent it, and its other percent-encodings from [`path::alternate_spellings`].
     Encoded,
-    /// Like `Encoded`, and also each form with `~` percent-encoded, which applies even to a path without escapes.
+    /// Match the same forms of the path as `Encoded`, and also each of them with `~` percent-encoded. This applies even
+    /// to a path without escapes.
     EncodedTilde,
 }
 

@@ -14,7 +14,7 @@ use crate::{
 /// pool would receive only part of the key space.
 const SALT: u64 = 0x5371_6c69_7421_0001;
 
-/// Pools with their weights.
+/// A weighted traffic split between upstream pools.
 #[derive(Debug)]
 pub(crate) struct Split {
     /// The cumulative weight and the index of each pool, sorted by pool name.

@@ -43,7 +43,8 @@ pub(super) enum AttemptError {
     ClientDisconnected,
     ResponseTimeout,
     UploadTimeout,
-    /// The request was aborted, along with everything else that still used its generation.
+    /// The request was aborted, along with all other requests and connections that still used the same generation of
+    /// the app.
     Aborted,
 }
 

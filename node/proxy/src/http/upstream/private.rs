@@ -35,18 +35,22 @@ mod choice;
 
 use choice::{AuthStatus, Choice, Usage};
 
-/// Maximum number of idle private connections per client connection. Beyond that, the oldest one is closed.
+/// Maximum number of idle upstream connections that one client connection may keep for NTLM or Negotiate
+/// authentication. Beyond that, the oldest one is closed.
 const IDLE_MAX: usize = 32;
-/// How long a connection may be busy with one request before others stop waiting for it: it may carry a long poll.
+/// How long a client's dedicated upstream connection may be busy with one request before the client's other requests
+/// stop waiting for it: it may carry a long poll.
 const BUSY_MAX: Duration = Duration::from_secs(1);
-/// How long a request waits for a busy connection. It then uses another one, on which the client has to log in again.
+/// How long a request waits for its client's authenticated upstream connection while that is busy. It then uses another
+/// connection, on which the client has to authenticate again.
 const WAIT_MAX: Duration = Duration::from_secs(3);
 
-/// The private upstream connections of one client connection. Clones share them.
+/// The upstream connections dedicated to one client connection for NTLM or Negotiate authentication. Clones share them.
 #[derive(Clone, Default)]
 pub(crate) struct PrivateConnections(OnceCell<Rc<Table>>);
 
-/// The client on whose behalf a request is sent, and that owns any resulting private connection.
+/// The client on whose behalf a request is sent. It owns any upstream connection that the request authenticates with
+/// NTLM or Negotiate.
 #[derive(Clone, Copy)]
 pub(crate) struct ConnectionOwner<'a> {
     pub(crate) connections: &'a PrivateConnections,
@@ -54,14 +58,15 @@ pub(crate) struct ConnectionOwner<'a> {
     pub(crate) address: &'a IpAddr,
 }
 
-/// The exclusive use of a private connection by one request. Dropping it closes the connection.
+/// One request's exclusive use of an upstream connection that is dedicated to its client. Dropping it closes the
+/// connection.
 pub(super) struct Lease {
     table: Rc<Table>,
     id: u64,
     credentials: Option<Credentials>,
-    /// The connection that the client already had, until the first attempt takes it.
+    /// The client's existing dedicated upstream connection, held until the request's first attempt takes it.
     existing: Option<IdleConnection>,
-    /// Whether the current attempt uses the connection that the client already had.
+    /// Whether the current attempt reuses the client's existing dedicated upstream connection.
     is_reused: bool,
     /// The HTTP/2 connection of the current attempt.
     http2: Option<ClientConn>,
@@ -71,7 +76,7 @@ pub(super) struct Lease {
 struct Table {
     /// Whether the client can send several requests at once.
     is_multiplexed: bool,
-    /// Ordered by the time of their most recent response, oldest first.
+    /// The client's dedicated upstream connections, ordered by the time of their most recent response, oldest first.
     entries: RefCell<Vec<Entry>>,
     last_id: Cell<u64>,
     released: Notify,
@@ -83,11 +88,12 @@ struct Entry {
     status: AuthStatus,
     /// The connection while it is idle; `None` while it is leased to a request.
     idle: Option<IdleConnection>,
-    /// When the latest lease began, in milliseconds of the worker's clock.
+    /// When a request last took this upstream connection, in milliseconds of the worker's clock.
     leased_at: u64,
 }
 
-/// The requests that a private connection may carry. Uses names instead of indexes, so it stays valid across generations.
+/// Identifies which requests may use an upstream connection that is dedicated to one client. Uses names instead of
+/// indexes, so it stays valid across generations.
 #[derive(Clone, PartialEq, Eq)]
 struct Scope {
     app: Arc<str>,
@@ -108,7 +114,8 @@ enum Transport {
 }
 
 impl PrivateConnections {
-    /// Creates the set for an HTTP/2 or HTTP/3 client connection. Each of its streams gets a clone.
+    /// Creates the set of dedicated upstream connections for an HTTP/2 or HTTP/3 client connection. Each of its streams
+    /// gets a clone.
     pub(crate) fn multiplexed() -> Self {
         Self(OnceCell::from(Rc::new(Table { is_multiplexed: true, ..Table::default() })))
     }
@@ -119,7 +126,7 @@ impl PrivateConnections {
 }
 
 impl ConnectionOwner<'_> {
-    /// Whether the client has a private connection to this pool.
+    /// Whether the client has a dedicated (NTLM or Negotiate) upstream connection to this pool.
     pub(crate) fn has_connection(self, generation: &Generation, pool: usize) -> bool {
         let is_for_pool = |Entry { scope, .. }: &Entry| {
             scope.client == *self.address
@@ -141,7 +148,8 @@ impl UpstreamRequest<'_> {
 }
 
 impl Lease {
-    /// Leases an existing or a new private connection. `None`: the request uses a pooled connection.
+    /// Leases an existing or new upstream connection that is dedicated to the client. `None`: the request uses a
+    /// shared, pooled connection.
     pub(super) async fn acquire(
         worker: &Worker,
         worker_config: &WorkerConfig,
@@ -186,12 +194,12 @@ impl Lease {
         Ok(Some(Box::new(Lease { table, id, credentials, existing, is_reused: false, http2: None })))
     }
 
-    /// The endpoint of the connection that the client already has.
+    /// The endpoint of the client's existing dedicated upstream connection, if any.
     pub(super) fn endpoint(&self) -> Option<&LocalEndpoint> {
         self.existing.as_ref().map(|idle| &*idle.endpoint)
     }
 
-    /// Whether the current attempt uses the connection that the client already had.
+    /// Whether the current attempt reuses the client's existing dedicated upstream connection.
     pub(super) fn is_reused(&self) -> bool {
         self.is_reused
     }

@@ -16,7 +16,7 @@ const REPLAY_BYTES_MAX: usize = 64 * 1024;
 /// A request source that buffers the body bytes it has produced, so that they can be replayed.
 pub(super) struct ReplayBody<'a, F> {
     source: &'a mut F,
-    /// The bytes sent so far; `None` if nothing is buffered.
+    /// The request body bytes sent so far, kept for a retry; `None` if nothing is buffered.
     buffer: Option<Box<ReplayBuffer>>,
     /// Whether bytes were sent without being buffered, so the body cannot be replayed.
     is_truncated: bool,
@@ -25,7 +25,7 @@ pub(super) struct ReplayBody<'a, F> {
 #[derive(Default)]
 struct ReplayBuffer {
     bytes: Vec<u8>,
-    /// How many of the bytes have been sent on the current connection.
+    /// How many of the buffered body bytes have been sent on the current upstream connection.
     position: usize,
     /// Whether further bytes are buffered as they are sent.
     is_recording: bool,
@@ -139,7 +139,8 @@ mod tests {
     use super::*;
     use crate::http::subrequest::SubrequestBody;
 
-    /// Sends in pieces of `size` bytes, until `max` bytes are sent or the body ends.
+    /// Reads a body from `from` in chunks of `size` bytes, until `max` bytes are read or the body ends, and returns
+    /// those bytes.
     fn send(from: &mut impl BodySource, size: usize, max: usize) -> Vec<u8> {
         let mut sent = Vec::new();
         while sent.len() < max {

@@ -11,21 +11,23 @@ use tokio::time::Instant;
 
 use super::PortSockets;
 
-/// How long the kernel holds back a silent client: until it retransmits the SYN-ACK, after a second on a coarse timer.
+/// How long `TCP_DEFER_ACCEPT` delays the connection of a client that sends nothing: until the kernel retransmits the
+/// SYN-ACK, after about a second.
 const DEFER_DELAY_MAX: Duration = Duration::from_millis(1100);
 
 /// The `TCP_DEFER_ACCEPT` state of a port's sockets.
 #[derive(Debug, Default)]
 pub(super) struct DeferAccept {
-    /// Whether the option may be enabled, which requires a protocol in which the client sends first.
+    /// Whether `TCP_DEFER_ACCEPT` may be enabled, which requires a protocol in which the client sends first.
     is_allowed: bool,
     is_enabled: bool,
-    /// When the last deferred connection will have reached the accept queue; `None` if the option was never turned off.
+    /// When the last connection deferred by `TCP_DEFER_ACCEPT` will have reached the accept queue; `None` if the option
+    /// was never turned off.
     drained_at: Option<Instant>,
 }
 
 impl DeferAccept {
-    /// Returns the state of sockets inherited from another process.
+    /// Returns the `TCP_DEFER_ACCEPT` state of sockets inherited from another process.
     pub(super) fn inherited(sockets: &[Socket]) -> DeferAccept {
         DeferAccept { is_enabled: sockets.iter().any(defers), ..DeferAccept::default() }
     }

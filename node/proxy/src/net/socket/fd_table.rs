@@ -13,7 +13,8 @@ use rustix::{
 /// Maximum number of descriptors to preallocate, which takes 2 MiB of kernel memory. Beyond that the table grows on demand.
 const RESERVED_MAX: i32 = 1 << 18;
 
-/// Grows the table to `RLIMIT_NOFILE` descriptors, but at most `RESERVED_MAX`. The table never shrinks.
+/// Grows the process's file descriptor table to `RLIMIT_NOFILE` entries, but at most `RESERVED_MAX`. The table never
+/// shrinks.
 pub(crate) fn reserve() -> io::Result<()> {
     fcntl_dupfd_cloexec(UnixDatagram::unbound()?, target_size() - 1)?;
     Ok(())

@@ -11,15 +11,17 @@ use socket2::SockRef;
 /// The purpose of an outgoing connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mark {
-    /// Proxied traffic: a configuration chose the destination, and a client may control the bytes. Sets
-    /// `IP_MULTICAST_LOOP` to off.
+    /// Marks a connection that carries proxied traffic, whose destination comes from an app's configuration and whose
+    /// payload a client may control. The mark is `IP_MULTICAST_LOOP` set to off.
     Proxied,
-    /// A node's own call to another node. Sets `IP_FREEBIND`, which has no effect once the socket is bound.
+    /// Marks a connection that a node opens to another node on its own behalf. The mark is `IP_FREEBIND`, which has no
+    /// effect once the socket is bound.
     Peer,
 }
 
 impl Mark {
-    /// Marks a socket. This must be done before the first byte is sent.
+    /// Sets the socket option that identifies an outgoing connection as proxied or node-to-node traffic. This must be
+    /// done before the first byte is sent.
     pub fn set(self, socket: &impl AsFd) {
         let socket = SockRef::from(socket);
         // A kernel that rejects the option does not report it either, and servers treat the socket as unmarked.
@@ -32,7 +34,8 @@ impl Mark {
         };
     }
 
-    /// Reads the mark from the first byte of `struct inet_diag_sockopt`, a C bit field.
+    /// Determines whether a socket is marked as proxied or node-to-node traffic, from the first byte of `struct
+    /// inet_diag_sockopt`, a C bit field.
     pub fn from_diag_options(options: u8) -> Option<Mark> {
         const FREEBIND: u8 = 1 << 2;
         const MULTICAST_LOOP: u8 = 1 << 4;

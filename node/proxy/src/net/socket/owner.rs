@@ -25,9 +25,8 @@ pub(crate) fn of_port(port: u16, transport: TransportProtocol) -> Option<String>
     Some(format!("{} (pid {pid})", name.trim()))
 }
 
-/// Returns the socket inodes of the rows with this state on `port`.
-///
-/// Columns: `sl local_address rem_address st tx:rx tr:when retrnsmt uid timeout inode`.
+/// Returns the inodes of the sockets with this state on `port`, from a table in the format of `/proc/net/tcp`. Columns:
+/// `sl local_address rem_address st tx:rx tr:when retrnsmt uid timeout inode`.
 fn listeners<'a>(table: &'a str, port: u16, wanted_state: &str) -> impl Iterator<Item = &'a str> {
     let suffix = format!(":{port:04X}");
     table.lines().skip(1).filter_map(move |line| {

@@ -40,8 +40,9 @@ fn drop_with_min_ttl(socket: &Socket) -> io::Result<()> {
     set_min_ttl(socket, HOPS_MAX)
 }
 
-/// Lets a connection that was accepted after [`drop_syns`] receive packets. With the inherited limit it would drop all
-/// of them, the FIN included, and stay open until it times out. The client retransmits what was dropped so far.
+/// Clears the minimum TTL that a connection accepted after [`drop_syns`] has inherited from its listener. Otherwise the
+/// connection would drop all packets, the FIN included, and stay open until it times out. The client retransmits what
+/// was dropped so far.
 pub(super) fn lift_hop_limit(connection: &Socket) -> io::Result<()> {
     set_min_ttl(connection, 0)
 }

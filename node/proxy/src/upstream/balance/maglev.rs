@@ -12,9 +12,9 @@ pub(super) struct Maglev;
 /// The Maglev lookup table: the endpoint index for each slot.
 pub(super) struct Table(Vec<u32>);
 
-/// Table sizes, by number of endpoints. They are primes, so that every skip value visits all slots. About a hundred
-/// slots per endpoint keep the shares accurate to a percent or two (§3.4 of the paper), and a small pool gets a small
-/// table.
+/// Maglev table sizes, by number of endpoints. They are primes, so that every skip value visits all slots. About a
+/// hundred slots per endpoint keep the traffic shares accurate to a percent or two (§3.4 of the Maglev paper), and a
+/// small pool gets a small table.
 const SIZES: [(usize, usize); 4] = [(20, 2_039), (160, 16_381), (655, 65_537), (usize::MAX, 655_373)];
 
 /// Maximum number of slots to probe for an endpoint that was not tried yet.
@@ -47,15 +47,16 @@ struct Permutation {
     endpoint: u32,
     next: usize,
     skip: usize,
-    /// Number of slots that the endpoint takes per round, where the endpoint with the highest weight takes one.
-    /// `credit` is the remainder from earlier rounds.
+    /// Number of Maglev table slots that the endpoint takes per round of filling the table, where the endpoint with the
+    /// highest weight takes one. `credit` is the fractional remainder from earlier rounds.
     share: f64,
     credit: f64,
 }
 
 impl Table {
-    /// Populates the table as in §3.4 of the paper, extended with weights: in each round, the endpoint with the highest
-    /// weight takes the next free slot of its permutation, and each other endpoint does so once its credit reaches one.
+    /// Populates the lookup table as in §3.4 of the Maglev paper, extended with weights: in each round, the endpoint
+    /// with the highest weight takes the next free slot of its permutation, and each other endpoint does so once its
+    /// accumulated fractional share reaches one.
     pub(super) fn new(set: &EndpointSet) -> Self {
         // The size depends on all endpoints and not only on the available ones, so that it stays the same when one
         // fails.

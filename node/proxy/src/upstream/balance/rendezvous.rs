@@ -14,7 +14,8 @@ pub(super) struct Rendezvous;
 pub(super) struct Scores {
     endpoints: Vec<ScoredEndpoint>,
     is_uniform: bool,
-    /// The winning endpoint of each key bucket; empty for pools of more than [`PRECOMPUTED_ENDPOINTS_MAX`] endpoints.
+    /// The endpoint with the highest rendezvous hashing score for each bucket of hash keys; empty for pools of more
+    /// than [`PRECOMPUTED_ENDPOINTS_MAX`] endpoints.
     winners: Vec<u32>,
 }
 
@@ -26,7 +27,8 @@ struct ScoredEndpoint {
 
 /// Number of high bits of a key that select its bucket.
 const BUCKET_BITS: u32 = 16;
-/// Largest pool whose winners are precomputed. That takes the control thread about 20 ms, or 200 ms with unequal weights.
+/// Maximum number of endpoints for which the rendezvous hashing result of each key bucket is precomputed. That takes
+/// the control thread about 20 ms, or 200 ms with unequal weights.
 const PRECOMPUTED_ENDPOINTS_MAX: usize = 128;
 
 impl Balance for Rendezvous {

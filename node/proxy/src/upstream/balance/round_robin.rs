@@ -28,11 +28,13 @@ pub(super) struct RoundRobin {
 #[derive(Default)]
 struct Schedule {
     version: u64,
-    /// Positions in `available`, ordered by the virtual time at which they are due next. A round takes [`ROUND`].
+    /// Min-heap of positions in `available`, ordered by the virtual time of each endpoint's next weighted round robin
+    /// pick. One full round takes [`ROUND`] units of virtual time.
     due: BinaryHeap<Reverse<(u128, usize)>>,
 }
 
-/// Length of one round in units of virtual time: large enough that rounding a stride to whole units does not matter.
+/// Length of one weighted round robin cycle in virtual time units: large enough that rounding the interval between an
+/// endpoint's picks to whole units does not matter.
 const ROUND: u128 = 1 << 64;
 
 impl Balance for RoundRobin {
@@ -70,7 +72,8 @@ impl RoundRobin {
 }
 
 impl Schedule {
-    /// Restarts the schedule: each endpoint is first due at a random time within its first stride.
+    /// Restarts the weighted round robin schedule: each endpoint's first pick is set to a random virtual time within
+    /// its stride (the interval between its picks).
     fn reset(&mut self, set: &EndpointSet, random: u64) {
         self.version = set.version();
         self.due.clear();
@@ -89,7 +92,8 @@ impl Schedule {
     }
 }
 
-/// Returns the virtual time between two picks of an entry. The times do not overflow even after 2^64 rounds.
+/// Returns an endpoint's stride: the virtual time between two of its picks in weighted round robin. Virtual times do
+/// not overflow even after 2^64 rounds.
 fn stride(set: &EndpointSet, entry: usize) -> u128 {
     ROUND / u128::from(set.weighted_index.span(entry).1)
 }

@@ -77,7 +77,8 @@ struct ConnTask {
     io: Stream,
     read_buf: ReadBuffer,
     buffers: Rc<ReadBufferPool>,
-    /// Dropped once the endpoint has sent its SETTINGS, so that other requests stop waiting for the connection.
+    /// Guard for the pending HTTP/2 connect. It is dropped once the endpoint has sent its SETTINGS, so that other
+    /// requests stop waiting for the connection.
     opening: Option<PendingConnect>,
     /// Whether a write has failed. Reading continues, because the endpoint may have responded before that.
     write_failed: bool,

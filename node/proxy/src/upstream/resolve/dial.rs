@@ -32,7 +32,7 @@ pub async fn connect_from(source: Option<IpAddr>, host: &str, port: u16) -> io::
     connect_any(source, resolve_host(host).await?, port).await
 }
 
-/// Like [`connect`], for an app: only addresses in the networks of its group are used.
+/// Like [`connect`], but connects only to addresses in the networks that the app's group is allowed to reach.
 pub(crate) async fn connect_within(membership: &Membership, host: &str, port: u16) -> io::Result<TcpStream> {
     let (allowed, denied): (Vec<_>, Vec<_>) =
         resolve_host(host).await?.into_iter().partition(|ip| membership.may_connect_to(*ip));

@@ -11,15 +11,17 @@ use crate::files::watch::FileStamp;
 
 const HOSTS: &str = "/etc/hosts";
 const RESOLV_CONF: &str = "/etc/resolv.conf";
-/// How often the files are checked for changes, which takes two system calls.
+/// How often `/etc/hosts` and `/etc/resolv.conf` are checked for changes, which takes two system calls.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns the current stamps of both files. Symbolic links are followed, so retargeting a link counts as a change.
+/// Returns the file metadata used to detect changes of `/etc/hosts` and `/etc/resolv.conf`. Symbolic links are
+/// followed, so retargeting a link counts as a change.
 fn file_stamps() -> [FileStamp; 2] {
     [HOSTS, RESOLV_CONF].map(|path| FileStamp::from_path(PathBuf::from(path)))
 }
 
-/// Reads both files, or only `/etc/hosts` if the DNS servers are given. A missing file counts as empty.
+/// Reads `/etc/hosts` and `/etc/resolv.conf`, or only `/etc/hosts` if the DNS servers are given. A missing file counts
+/// as empty.
 fn read(servers: Option<&ResolvConf>) -> SystemConfig {
     let text = |path: &str| String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned();
     let servers = servers.cloned().unwrap_or_else(|| {
@@ -33,7 +35,7 @@ fn read(servers: Option<&ResolvConf>) -> SystemConfig {
     SystemConfig { hosts: Hosts::parse(&text(HOSTS)), servers }
 }
 
-/// Reads the files, and returns their content with a task that publishes every change.
+/// Reads `/etc/hosts` and `/etc/resolv.conf`, and returns their content with a task that publishes every change.
 pub(super) fn watch_config(
     servers: Option<ResolvConf>,
 ) -> (watch::Sender<Arc<SystemConfig>>, impl Future<Output = ()>) {

@@ -23,7 +23,7 @@ const SRV_HOSTS_MAX: usize = 1_000;
 /// Time to live of an entry in the hosts file, in seconds: it is valid until the file changes.
 const HOSTS_FILE_TTL: u32 = u32::MAX;
 
-/// A successful answer, which is never empty.
+/// A successful DNS answer, which has at least one address.
 #[derive(Debug)]
 pub(super) struct DnsAnswer {
     pub(super) addresses: Vec<ResolvedAddress>,
@@ -36,7 +36,7 @@ pub(super) struct DnsAnswer {
 #[derive(Debug, Default)]
 pub(super) struct FamilyCache(HashMap<(String, RecordType), (Vec<IpAddr>, Instant)>);
 
-/// The answer for one host.
+/// The result of the DNS address lookup (A and AAAA) for one host name.
 struct HostAnswer {
     addresses: Vec<IpAddr>,
     ttl: u32,

@@ -43,7 +43,8 @@ mod cache_entry {
             Self { cache: CacheEntry::default(), now: Instant::now() }
         }
 
-        /// Processes an answer with this TTL, or a failure. Checks what is published, and the wait in milliseconds.
+        /// Feeds the DNS cache entry an answer with this TTL, or a lookup failure. Checks the published state, and the
+        /// delay until the next lookup in milliseconds.
         #[track_caller]
         fn check(&mut self, answer: Result<(&str, u64), &str>, addresses: &str, wait_ms: u64) {
             let resolution = match answer {
@@ -204,7 +205,7 @@ fn mode_first_uses_one_address_of_each_family_of_the_first_host() {
     }
 }
 
-/// Waits until the name has this state. `Err` is the expected reason of a failure.
+/// Waits until DNS resolution of the name reaches the expected state. `Err` is the expected reason of a lookup failure.
 async fn wait_for_state(
     name: &mut watch::Receiver<NameState>,
     resolution: Result<(), &str>,

@@ -28,7 +28,7 @@ const CHANGE_BYTES: usize = 512 << 10;
 
 #[derive(Debug, Default)]
 pub(super) struct Plan {
-    /// The changes to make, in this order.
+    /// The fleet changes that restore the backup, in the order in which they must be applied.
     pub(super) changes: Vec<Change>,
     pub(super) apps: Vec<AppChanged>,
     pub(super) balancers: Vec<String>,
@@ -42,7 +42,7 @@ pub(super) struct Plan {
     pub(super) missing: Vec<RestoreIssue>,
     /// Differences from the backup that repeating the restore does not remove.
     pub(super) warnings: Vec<RestoreIssue>,
-    /// Whether something is left out because the data key of the backup is not available.
+    /// Whether some items are not restored because the backup's data encryption key is not available.
     pub(super) has_undecrypted: bool,
     /// Apps that exist in the fleet but not in the backup. They are left unchanged.
     pub(super) kept: Vec<AppName>,
@@ -62,8 +62,8 @@ pub(super) struct RestoredVersion<'a> {
     pub(super) history: Vec<HistoryEntry>,
 }
 
-/// Selects the version that was serving, because it is known to work. A newer version that failed or was still rolling
-/// out becomes a history entry.
+/// Selects the version of an app to restore from a backup: the one that was serving, because it is known to work. A
+/// newer version that failed or was still rolling out becomes a history entry.
 pub(super) fn version_of<'a>(backup: &'a Fleet, app: &'a App) -> RestoredVersion<'a> {
     let served = app.serving.and_then(|serving| backup.generation(&app.spec.name, serving).ok());
     let newest_served = served.is_none_or(|served| served.spec == app.spec);
@@ -80,7 +80,7 @@ pub(super) fn version_of<'a>(backup: &'a Fleet, app: &'a App) -> RestoredVersion
     }
 }
 
-/// The current time on the fleet's clock and on the wall clock.
+/// The current time on the fleet's own clock, which differs between clusters, and on the wall clock.
 #[derive(Clone, Copy)]
 pub(super) struct Clocks {
     pub(super) fleet: Timestamp,
@@ -111,13 +111,14 @@ pub(super) fn plan(
     planner.plan
 }
 
-/// Whether the version history of apps can be restored. Members older than 0.2 would halt on that command.
+/// Whether the cluster supports restoring the version history of apps. Members older than 0.2 would halt on the Raft
+/// command that restores it.
 pub(super) fn supports_history(fleet: &Fleet) -> bool {
     fleet.supported_schema_version() >= SchemaVersion::V0_2
 }
 
 struct RestorePlanner<'a> {
-    /// The fleet as it is after the changes so far.
+    /// A working copy of the fleet state, with the restore changes planned so far applied.
     fleet: Fleet,
     backup: &'a Fleet,
     keyring: &'a Keyring,
@@ -158,7 +159,7 @@ impl RestorePlanner<'_> {
         wanted
     }
 
-    /// The active members with the names of the nodes that had the app in the backup.
+    /// Returns the active members that have the same names as the nodes that ran the app in the backup.
     fn former_nodes(&self, app: &App) -> BTreeSet<NodeId> {
         let saved = self.backup.nodes_of(&app.spec.name, app.serving.unwrap_or(app.wanted));
         let members = saved.filter_map(|node| self.fleet.member_named(&self.backup.node_name(node)));
@@ -275,7 +276,8 @@ impl RestorePlanner<'_> {
         }
     }
 
-    /// `node` is the name of the node that the balancer is bound to: its id differs between clusters.
+    /// Restores a load balancer's settings from the backup. `node` is the name of the node that the balancer is bound
+    /// to, because node ids differ between clusters.
     fn restore_balancer(&mut self, name: &str, saved: &Balancer, node: Option<String>) -> Result<(), String> {
         let is_missing = |app: &&AppName| is_absent(&self.fleet, app) && !is_absent(self.backup, app);
         if let Some(app) = saved.apps.iter().find(is_missing) {
@@ -305,7 +307,7 @@ impl RestorePlanner<'_> {
         Ok(())
     }
 
-    /// Applies a change to the copy, and adds it to the plan if it is accepted.
+    /// Applies a change to the working copy of the fleet state, and adds it to the restore plan if it is accepted.
     fn attempt(&mut self, change: Change) -> Result<Reply, String> {
         let command = Command { request: None, time: self.now.fleet, change };
         self.fleet.check_supported(&command.change).map_err(|error| error.to_string())?;

@@ -98,7 +98,7 @@ fn a_nacked_resource_is_reported_and_not_resent_until_it_changes() {
     assert_eq!((session.stream().error().as_str(), acked_states(&session)), ("", vec![Ready]));
 }
 
-/// One service for each `(name, state)`.
+/// Builds a map of test services, with one service for each `(name, endpoint state)` pair.
 fn fleet(states: &[(&str, EndpointState)]) -> BTreeMap<String, Arc<Service>> {
     let one = |&(name, state): &(&str, EndpointState)| {
         let service = Service { name: name.to_owned(), ..(*services(&[(1, state)])["web"]).clone() };

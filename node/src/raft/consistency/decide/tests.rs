@@ -57,7 +57,8 @@ fn peer(words: &str) -> PeerState {
     }
 }
 
-/// A node of a related cluster. The first word is the id of that cluster.
+/// Builds a test node of a cluster that was split from this one by a recovery. The first word of `words` is that
+/// cluster's id.
 fn related_node(words: &str) -> RelatedNode {
     let has = |word| words.split(' ').any(|flag| flag == word);
     RelatedNode {
@@ -79,7 +80,8 @@ fn related_node(words: &str) -> RelatedNode {
     }
 }
 
-/// Checks one decision. Entries of `others` that begin with a digit are peers; the rest are nodes of related clusters.
+/// Checks the decision of one consistency check. Entries of `others` that begin with a digit are peers; the rest are
+/// nodes of clusters that were split off by a recovery.
 #[track_caller]
 fn check(local: &str, others: &[&str], expected: &str) {
     let (peers, related): (Vec<&str>, Vec<&str>) =

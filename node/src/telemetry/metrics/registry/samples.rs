@@ -29,8 +29,8 @@ pub(crate) struct Sample {
 pub(crate) enum Value {
     Integer(u64),
     Float(f64),
-    /// `counts` is not cumulative: an observation is in the first bucket whose bound it does not exceed. The last
-    /// bucket has no bound.
+    /// A snapshot of a histogram. `counts` is not cumulative: an observation is in the first bucket whose bound it does
+    /// not exceed. The last bucket has no bound.
     Histogram {
         bounds: &'static [f64],
         counts: Vec<u64>,

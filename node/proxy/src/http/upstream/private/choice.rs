@@ -7,9 +7,11 @@ use crate::http::connection_auth::Credentials;
 pub(super) enum AuthStatus {
     /// The target has sent a challenge, and waits for the client's reply.
     Challenged,
-    /// A multi-step login has succeeded. Repeating it on another connection costs more than a short wait.
+    /// A multi-step NTLM or Negotiate handshake has succeeded on the connection. Repeating it on another connection
+    /// costs more than a short wait for this one.
     LoggedIn,
-    /// The login took a single step, has failed, or has only just started.
+    /// The connection's authentication status is unknown: the NTLM or Negotiate handshake took a single step, has
+    /// failed, or has only just started.
     Unknown,
 }
 
@@ -33,14 +35,15 @@ pub(super) enum Choice {
     Pooled,
 }
 
-/// Chooses for an HTTP/1 client. It sends one request at a time, so it has one connection per pool, whatever its status.
+/// Chooses the upstream connection for a request from an HTTP/1 client. Such a client sends one request at a time, so
+/// it has one dedicated connection per pool, whatever its authentication status.
 pub(super) fn for_http1(candidates: &[Candidate], credentials: Option<Credentials>) -> Choice {
     candidates.first().map_or(without_connection(credentials), |&(id, _, _)| Choice::Existing(id))
 }
 
-/// Chooses for an HTTP/2 or HTTP/3 client, which may run several logins at once. A reply does not identify its
-/// challenge, so replies are paired with challenges in order, and no other request may come between the two.
-/// `candidates`: oldest first.
+/// Chooses the upstream connection for a request from an HTTP/2 or HTTP/3 client, which may run several NTLM or
+/// Negotiate handshakes at once. A reply does not identify its challenge, so replies are paired with challenges in
+/// order, and no other request may come between the two. `candidates`: oldest first.
 pub(super) fn for_stream(candidates: &[Candidate], credentials: Option<Credentials>) -> Choice {
     use AuthStatus::{Challenged, LoggedIn, Unknown};
     use Usage::{Busy, Idle};

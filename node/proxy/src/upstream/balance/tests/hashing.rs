@@ -6,7 +6,7 @@ use super::*;
 const NAMES: [&str; 3] = ["maglev", "ring_hash", "rendezvous"];
 const KEYS: usize = 8_000;
 
-/// Returns the endpoint of every key.
+/// Returns the index of the endpoint that the named hashing strategy picks for each test key.
 fn owners(name: &str, set: EndpointSet) -> Vec<u32> {
     let strategies = Strategies::default();
     let set = set.with_layout(&strategies.layout(name).unwrap());

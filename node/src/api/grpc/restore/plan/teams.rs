@@ -9,7 +9,8 @@ use super::RestorePlanner;
 use crate::security::teams::Scope;
 
 impl RestorePlanner<'_> {
-    /// Restores missing teams. An existing team keeps its grants: an old backup must not undo a revocation.
+    /// Restores the teams of a backup that are missing from the cluster. An existing team keeps its permissions: an old
+    /// backup must not undo a revocation.
     pub(super) fn restore_teams(&mut self) {
         for (name, saved) in self.backup.teams.iter() {
             let what = format!("team {name}");

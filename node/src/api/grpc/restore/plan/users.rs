@@ -47,7 +47,8 @@ impl RestorePlanner<'_> {
         }
     }
 
-    /// The users of the backup, except those whose name has other permissions in this cluster.
+    /// Returns the users of the backup, except those for which this cluster has a user with the same name but different
+    /// permissions.
     fn compatible_users(&mut self, current: &Trust, saved: &Trust) -> BTreeMap<String, User> {
         let mut users = saved.users.clone();
         users.retain(|name, user| {
@@ -62,7 +63,8 @@ impl RestorePlanner<'_> {
         users
     }
 
-    /// The tokens of `users`, with the same wall-clock expiry as before: each cluster has its own fleet clock.
+    /// Returns the backup's unexpired tokens for `users`. Expiry times are converted to keep the same wall-clock time,
+    /// because each cluster has its own internal clock.
     fn unexpired_tokens(
         &mut self,
         saved: &Trust,
