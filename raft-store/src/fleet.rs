@@ -208,7 +208,8 @@ impl Fleet {
         let all_have_clocks = self.supported_schema_version() >= SchemaVersion::V0_2;
         let time = if all_have_clocks { self.time } else { command.time };
         let at = LogPosition { index, time, wall_time: self.wall_time(time) };
-        let result = self.apply_change(at, &command.change);
+        let result =
+            self.apply_change(at, &command.change).map_err(|rejection| self.rejection_for_members(rejection));
         if result.is_ok() {
             self.raise_schema_version(&command.change);
         }

@@ -1,5 +1,6 @@
 //! The audit log: every change that a user requested, with the caller and the result.
 
+use crate::{Availability, RolloutAction, VoterPreference};
 use std::{fmt, sync::Arc};
 
 use super::{
@@ -58,6 +59,12 @@ impl Fleet {
             Change::ReplaceMember(change) => format!("readmit node {}", change.member.name),
             Change::ClearAlarms { ids } => format!("clear alarms {ids:?}"),
             Change::UpdateMember { node, .. } => format!("update node {}", self.node_name(*node)),
+            Change::SetAvailability { node, availability: Availability::Cordoned } => {
+                format!("cordon node {}", self.node_name(*node))
+            }
+            Change::SetAvailability { node, availability: Availability::Active } => {
+                format!("activate node {}", self.node_name(*node))
+            }
             Change::SetAvailability { node, availability } => {
                 format!(
                     "set the availability of node {} to {}",
@@ -65,9 +72,13 @@ impl Fleet {
                     lowercase_debug(availability)
                 )
             }
-            Change::SetBallot { node, ballot } => {
-                format!("set the vote of node {} to {}", self.node_name(*node), lowercase_debug(ballot))
-            }
+            Change::SetBallot { node, ballot } => match ballot {
+                VoterPreference::Open => {
+                    format!("clear the voter preference of node {}", self.node_name(*node))
+                }
+                VoterPreference::Preferred => format!("promote node {}", self.node_name(*node)),
+                VoterPreference::Never => format!("demote node {}", self.node_name(*node)),
+            },
             Change::DrainNode { node, leaves: false, .. } => format!("drain node {}", self.node_name(*node)),
             Change::DrainNode { node, .. } => format!("remove node {}", self.node_name(*node)),
             Change::ApplyApps { apps } => {
@@ -88,6 +99,12 @@ impl Fleet {
                 Some(version) => format!("roll {app} back to version {version}"),
                 None => format!("roll {app} back"),
             },
+            Change::Steer { app, steer: RolloutAction::Promote { full: false }, .. } => {
+                format!("promote the rollout of {app}")
+            }
+            Change::Steer { app, steer: RolloutAction::Promote { full: true }, .. } => {
+                format!("fully promote the rollout of {app}")
+            }
             Change::Steer { app, steer, .. } => format!("{} the rollout of {app}", lowercase_debug(steer)),
             Change::ScaleApp { app, .. } => format!("scale {app}"),
             Change::SetTarget { app, target, order } | Change::SetServingTarget { app, target, order } => {
@@ -101,7 +118,7 @@ impl Fleet {
             Change::RemoveBalancer { name } => format!("remove balancer {name}"),
             Change::Tell { source, .. } => format!("report the sync from {source}"),
             Change::Trust(change) => match change {
-                TrustChange::Invite { name, .. } => format!("invite {name}"),
+                TrustChange::Invite { name, .. } => format!("create invitation {name}"),
                 TrustChange::Uninvite { name } => format!("revoke {name}"),
                 TrustChange::PutUser { name, role, .. } => format!("give user {name} the role {role}"),
                 TrustChange::PutSecret { name, .. } => format!("put secret {name}"),

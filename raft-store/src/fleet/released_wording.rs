@@ -4,7 +4,7 @@
 //! of a released version replay to the state that it had. It is the only place with the old wording.
 
 use super::Fleet;
-use crate::SchemaVersion;
+use crate::{Rejection, SchemaVersion};
 
 const RULES: &str = include_str!("released_wording.txt");
 /// Maximum nesting depth when a message is translated to the wording of an older version. It bounds the work for
@@ -20,6 +20,22 @@ impl Fleet {
         } else {
             translate(&text, DEPTH_MAX)
         }
+    }
+
+    /// Translates the reason of a rejection in the same way. The state has the replies to recent requests.
+    pub(super) fn rejection_for_members(&self, mut rejection: Rejection) -> Rejection {
+        if let Rejection::CannotShare { why, .. }
+        | Rejection::NoPlacement { why, .. }
+        | Rejection::CannotSteer { why, .. }
+        | Rejection::InvalidBalancer { why }
+        | Rejection::Untrusted { why }
+        | Rejection::Team { why }
+        | Rejection::QuotaExceeded { why }
+        | Rejection::Stale { why } = &mut rejection
+        {
+            *why = self.worded_for_members(std::mem::take(why));
+        }
+        rejection
     }
 }
 

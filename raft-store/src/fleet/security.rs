@@ -51,7 +51,7 @@ pub struct Trust {
     /// decrypt data that was encrypted with them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former_keys: Vec<Blob>,
-    /// The public half of the recovery key, an age recipient. Backups carry the data key encrypted to it.
+    /// The public key of the recovery key pair, an age recipient. Backups carry the data key encrypted to it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery_recipient: Option<String>,
     /// The clusters whose users were restored into this one, the latest first.

@@ -40,7 +40,7 @@ impl ModuleFiles {
         self.referenced[slot] = fleet.modules.keys().copied().collect();
     }
 
-    /// Loads the code of each module into `fleet`. A module whose file is missing or corrupt is removed from `fleet`.
+    /// Loads the code of each WebAssembly module into the cluster state, and drops those whose file is missing or corrupt.
     pub(super) fn load(&mut self, fleet: &mut Fleet) {
         let modules = std::mem::take(&mut fleet.modules);
         for (digest, mut module) in modules {
