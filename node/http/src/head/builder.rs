@@ -122,7 +122,11 @@ impl<'a> HeadBuilder<'a> {
             b":method" => (&mut has.method, Method::from_bytes(value).is_ok()),
             b":scheme" => {
                 has.https = value == b"https";
-                (&mut has.scheme, matches!(value, b"http" | b"https") || Scheme::try_from(value).is_ok())
+                (
+                    &mut has.scheme,
+                    matches!(value, b"http" | b"https")
+                        || !value.is_empty() && Scheme::try_from(value).is_ok(),
+                )
             }
             b":authority" => {
                 (&mut has.authority, is_simple_authority(value) || Authority::try_from(value).is_ok())
