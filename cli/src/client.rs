@@ -504,7 +504,7 @@ async fn unavailable_failure(errors: &[(String, Unavailable)]) -> Failure {
         return status.into();
     }
     let addresses: Vec<&str> = errors.iter().map(|(address, _)| address.as_str()).collect();
-    let mut message = format!("no node answers at {}", addresses.join(", "));
+    let mut message = format!("failed to connect to {}", addresses.join(", "));
     let mut admin = None;
     for (address, error) in errors {
         let service = match error {

@@ -35,7 +35,7 @@ pub(crate) const CODES: &[CodeExplanation] = &[
         "E0202",
         "the port is reserved",
         "The port is listed in [ports] reserved in the node's node.toml, which contains 22 (ssh) by default. Choose \
-         another port, or change the list and restart the node.",
+         another port, or change the list and reload the node.",
     ),
     explanation(
         "E0203",
@@ -121,7 +121,7 @@ pub(crate) const CODES: &[CodeExplanation] = &[
         "the action is not valid in the rollout's current state",
         "A rollout can be paused, resumed, promoted or aborted only while it is in progress. Undo a completed rollout \
          with `flotilla app rollback APP`. A rollout that is already rolling back finishes automatically. A rollout \
-         with automatic promotion can be promoted only with --full, which skips the remaining bakes and gates.",
+         with automatic promotion can be promoted only with --full, which skips the remaining bake times and canary analysis.",
     ),
     explanation(
         "E0308",
@@ -177,7 +177,7 @@ pub(crate) const CODES: &[CodeExplanation] = &[
     ),
     explanation(
         "E0400",
-        "no node answers",
+        "failed to connect",
         "None of the addresses in --addr (or FLOTILLA_ADDR) could be reached. Traffic does not depend on this: nodes \
          keep serving their last applied state. Is the address the gRPC port (7400, not 7401)? Is the node running \
          (`systemctl status flotilla`)? Does it listen on an address that is reachable from here ([cluster] listen)?",
@@ -198,8 +198,8 @@ pub(crate) const CODES: &[CodeExplanation] = &[
     explanation(
         "E0403",
         "the disk is nearly full",
-        "The leader rejects changes before its data disk is full, because a failed write to the Raft log stops the \
-         node. Reads and traffic continue. Free up space in its data directory.",
+        "The leader rejects changes before its data disk is full, because a node that cannot write to its \
+         Raft log cannot take part in the cluster. Reads and traffic continue. Free up space in its data directory.",
     ),
     explanation(
         "E0404",
@@ -312,7 +312,7 @@ pub(crate) const CODES: &[CodeExplanation] = &[
     explanation(
         "E0525",
         "there is no cluster to rejoin",
-        "A node sets its store aside only if a cluster can admit it immediately, so another node must lead a quorum \
+        "A node archives its Raft data only if a cluster can admit it immediately, so another node must lead a quorum \
          without it. If the node is the leader, run `flotilla cluster transfer-leader` first. If there is no quorum \
          anywhere, start the voters that are down, or run `flotilla cluster recover`.",
     ),
@@ -371,8 +371,8 @@ pub(crate) const CODES: &[CodeExplanation] = &[
     ),
     explanation(
         "E0607",
-        "the node is not invited",
-        "A secured (mTLS) cluster admits the nodes that an admin adds with \
+        "the node is not invited, or a change to users, tokens or the CA was rejected",
+        "The message has the reason. A secured (mTLS) cluster admits the nodes that an admin adds with \
          `flotilla --addr NODE cluster join MEMBER`, and those that have a token from `flotilla cluster token create` \
          in `[join] token_file`. The nodes in the first node's [join] addresses need neither for ten minutes after \
          `cluster init`; `--join-window` changes that period.",
@@ -508,7 +508,7 @@ pub(crate) const CODES: &[CodeExplanation] = &[
         "W0702",
         "the disk is nearly full",
         "A read-only or failing disk also causes this warning. Below `[limits] free_space_min_bytes` a node rejects \
-         changes, because a failed write to the Raft log would stop it. Its traffic continues. Free up space on the \
+         changes, so that it can still write to its Raft log. Its traffic continues. Free up space on the \
          disk that holds its data directory, or give it a dedicated disk.",
     ),
     explanation(
@@ -567,7 +567,7 @@ pub(crate) const CODES: &[CodeExplanation] = &[
     explanation(
         "W0715",
         "an app does not verify its targets or some of its clients",
-        "With `insecure_accept_any_certificate`, connections to the targets are encrypted, but anyone on the network path can pose as a target and read everything. Name the CA of the targets instead: `upstream.tls.ca`, a file on each node or a name in its directory. A self-signed certificate is its own CA, and can be named there as well. `client_ca` applies only to ports with TLS, so a plain port of the same app serves clients without a certificate. Set `redirect_https = true`, or remove that port.",
+        "With `insecure_accept_any_certificate`, connections to the targets are encrypted, but anyone on the network path can pose as a target and read everything. Name the CA of the targets instead: `upstream.tls.ca`, a file on each node or a name in its directory. A self-signed certificate can be named there as well, if it has `CA:FALSE`; `openssl req -x509` sets `CA:TRUE` by default. `client_ca` applies only to ports with TLS, so a plain port of the same app serves clients without a certificate. Set `redirect_https = true`, or remove that port.",
     ),
     explanation(
         "W0716",

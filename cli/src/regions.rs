@@ -165,11 +165,11 @@ mod tests {
             exit: Exit::Done,
         };
         let regions = [region("ams"), region("fra"), region("sin")];
-        let failure = Failure::new(Exit::Unreachable, "no node answers");
+        let failure = Failure::new(Exit::Unreachable, "failed to connect");
         let results: Vec<_> = regions.iter().zip([Ok(part("a1")), Err(failure), Ok(part("s1"))]).collect();
         let table = "a1 leads\ns1 leads\nREGION  NODE\nams     a1\nsin     s1\n";
         assert_eq!(render(&results, &output), table);
-        assert_eq!(render_failures(&results, &output), "✗ fra: no node answers\n");
+        assert_eq!(render_failures(&results, &output), "✗ fra: failed to connect\n");
         assert_eq!(combined_exit(&results), Exit::Unreachable);
         let document = document(&results);
         assert_eq!(document["regions"][0], json!({ "items": ["a1"], "region": "ams" }));

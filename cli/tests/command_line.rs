@@ -91,7 +91,7 @@ fn an_unreachable_fleet_is_exit_3_with_the_address_and_a_hint() {
         let output = run(&[args, &["--addr", &address]].concat());
         assert_eq!(output.status.code(), Some(3), "{args:?}: {}", stderr(&output));
         let message = stderr(&output);
-        assert!(message.starts_with(&format!("error[E0400]: no node answers at {address}\n")), "{message}");
+        assert!(message.starts_with(&format!("error[E0400]: failed to connect to {address}\n")), "{message}");
         assert!(message.contains("connection refused"), "{message}");
         assert!(message.contains("flotilla dev"), "{message}");
         assert_eq!(stdout(&output), "");

@@ -467,7 +467,7 @@ async fn the_status_of_a_cluster_without_a_reachable_leader_is_printed_with_exit
             "fra   healthy   3/3 voters   leader n1 (term 7)   commit 9   tolerates 1 more failure",
         ),
         (status(2, "n1"), 4, "fra   leader n2 is unreachable from n1 (term 7)   3 voters   commit 9"),
-        (status(0, "n1"), 4, "fra   n1 knows no leader (term 7)   3 voters   commit 9"),
+        (status(0, "n1"), 4, "fra   n1 has no leader (term 7)   3 voters   commit 9"),
     ] {
         let fleet = FakeFleet::start(Script { status: queue([Ok(status)]), ..Script::default() }).await;
         let output = run(&[&fleet], &["cluster", "status"]).await;

@@ -253,7 +253,8 @@ pub struct Config {
     pub traffic_address: Option<IpAddr>,
     pub certificates: PathBuf,
     pub dns_command: Option<PathBuf>,
-    /// Address at which load balancers reach the node's apps: an IP address, or a host name that could not be resolved.
+    /// Address at which load balancers reach the node's apps: an IP address, or the configured host name if resolving it
+    /// failed at startup.
     pub traffic_advertise: String,
     pub nginx: Option<NginxConfig>,
     pub drain: Duration,

@@ -350,7 +350,7 @@ impl Coordinator {
                 // The fleet changed between planning and commit; the next round plans from the new state.
                 Ok(Err(rejection)) => debug!(%rejection, "transition rejected"),
                 Err(error) => {
-                    warn!(error = %error, "failed to propose a transition");
+                    warn!(error = %error, "failed to commit a state change");
                     outcomes_known = false;
                 }
             }

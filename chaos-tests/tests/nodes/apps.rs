@@ -238,7 +238,7 @@ async fn updating_rolling_back_and_deleting_an_app_does_not_affect_another_on_th
         .apply(&spec::app("c", "8080", &[one.address()], ""))
         .await
         .assert_exit(1)
-        .assert_contains("one speaks HTTP there");
+        .assert_contains("one uses HTTP and the other TCP");
 
     let stop = CancellationToken::new();
     let mut clients = JoinSet::new();

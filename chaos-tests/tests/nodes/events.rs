@@ -77,7 +77,7 @@ async fn every_node_lists_events_and_the_stream_continues_after_the_leader_dies(
     let leader = fleet.leader().await;
     let others: Vec<usize> = (0..3).filter(|&node| node != leader).collect();
     let mut stream = EventStream::start(&fleet, &[leader, others[0]]);
-    let serves = stream.wait_for("the app serves", |message| message.ends_with(" serves")).await;
+    let serves = stream.wait_for("the app serves", |message| message.ends_with(" is serving")).await;
     assert_eq!((serves["kind"].as_str(), serves["app"].as_str()), (Some("Event"), Some("web")));
 
     fleet.node_mut(leader).kill();
@@ -88,7 +88,7 @@ async fn every_node_lists_events_and_the_stream_continues_after_the_leader_dies(
     fleet.apply(&spec::app("web", "9000", &[new.address()], "")).await.assert_exit(0);
     let wave = |message: &str| message.contains(" receives 100 % of the traffic on ");
     stream.wait_for("the new generation takes traffic", wave).await;
-    stream.wait_for("the app serves", |message| message.ends_with(" serves")).await;
+    stream.wait_for("the app serves", |message| message.ends_with(" is serving")).await;
 
     let name = fleet.node(leader).name().to_owned();
     wait_for_event(&fleet, others[0], &format!("node {name} is down: ")).await;
@@ -103,7 +103,7 @@ async fn every_node_lists_events_and_the_stream_continues_after_the_leader_dies(
                 .all(has);
             // The gate's observation: there was no traffic.
             let all = all && has("no requests received");
-            if all && messages.iter().filter(|message| message.ends_with(" serves")).count() == 2 {
+            if all && messages.iter().filter(|message| message.ends_with(" is serving")).count() == 2 {
                 Ok(())
             } else {
                 Err(format!("{messages:#?}"))

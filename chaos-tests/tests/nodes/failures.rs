@@ -155,7 +155,7 @@ async fn a_node_that_lost_its_disk_cannot_join_under_its_old_name() {
     // The node has voted before, and has lost the record of its vote.
     let refused = fleet.cli_at(2, ["cluster", "join", &member]).await;
     assert_ne!(refused.code, Some(0), "{refused}");
-    refused.assert_contains("a node named `n3` is a member already");
+    refused.assert_contains("a node named `n3` is already a member");
     assert!(whoami(fleet.node(2).port(9000)).await.is_err(), "the wiped node has no apps");
 
     let node = fleet.node_mut(2);

@@ -149,7 +149,7 @@ async fn api_clients_change_and_watch_a_fleet_through_any_node() {
 
     // The event stream resumes on another node where it stopped, even though the leader dies in between.
     let mut events = SseStream::open(at, "/v1/events", None);
-    let last_event = events.wait_for("the app serves", |event| has_message(event, "serves")).await;
+    let last_event = events.wait_for("the app serves", |event| has_message(event, "is serving")).await;
     drop(events);
     let leader = fleet.leader().await;
     fleet.node_mut(leader).kill();

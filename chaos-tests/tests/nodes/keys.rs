@@ -236,7 +236,7 @@ async fn unusable_files_are_reported_without_leaking_a_key() {
             "c: found a private key but no certificate: are the two files swapped?",
         ),
         ("cp shop.pem c; cp shop.pem k", "k: found a certificate but no private key"),
-        ("cp shop.pem c; cp curve.key k", "k is not the key of c"),
+        ("cp shop.pem c; cp curve.key k", "k does not match c"),
         ("cp shop.csr c; cp shop.key k", "c: found a certificate signing request"),
         (
             "cp shop.pem c; openssl pkcs8 -topk8 -in shop.key -passout pass:x -out k",

@@ -282,7 +282,7 @@ async fn regions_are_shown_side_by_side_and_changed_one_after_the_other() {
     for args in [&["cluster", "status"][..], &["node", "list"], &["top", "--once"]] {
         let (code, text) = run(&[&["--context", "all"], args].concat()).await;
         assert!(
-            code == Some(3) && text.contains("ams ") && text.contains("fra: no node answers"),
+            code == Some(3) && text.contains("ams ") && text.contains("fra: failed to connect"),
             "{args:?}: {text}"
         );
     }

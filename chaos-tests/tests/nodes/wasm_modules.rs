@@ -148,7 +148,7 @@ async fn an_invalid_or_missing_module_changes_nothing() {
         .apply(&by_digest)
         .await
         .assert_exit(1)
-        .assert_contains("the fleet has not got")
+        .assert_contains("was not uploaded")
         .assert_contains("flotilla app apply -f");
 
     let web = fleet.file("web.toml", &app("web", 9011, "guard.wasm"));

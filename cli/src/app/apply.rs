@@ -90,7 +90,7 @@ async fn apply_to_cluster(args: &Args, globals: &GlobalArgs, specs: &Specs) -> R
     if let Some(acme) = specs.acme.as_ref().filter(|_| !args.dry_run) {
         cert::set_issuer(globals, &client, acme).await?;
         if specs.apps.is_empty() {
-            globals.output.note(format!("certificates are ordered from {}", acme.directory));
+            globals.output.note(format!("ACME directory set to {}", acme.directory));
             return Ok(Exit::Done);
         }
     }

@@ -143,8 +143,8 @@ fn render_nodes(plan: &AppPlan) -> Vec<String> {
 /// Translates the codes for the kinds of change that an apply causes on a node, such as `C3+C4`, into words.
 fn describe_class(class: &str) -> String {
     let describe_one = |class: &str| match class {
-        "C0" => "swap, nothing closes",
-        "C2" => "socket options in place, nothing closes",
+        "C0" => "update in place, no connections close",
+        "C2" => "change socket options, no connections close",
         "C5" => "bind the new address, close the old one after its drain",
         "C3" => "bind a port",
         "C4" => "close a port after its drain",
@@ -218,7 +218,7 @@ mod tests {
     balance.policy     p2c → round_robin
     targets[2]         + 10.0.0.13:3000
     timeouts.connect   - 30s
-  n1 n2   C0: swap, nothing closes; ports 8080, 443
+  n1 n2   C0: update in place, no connections close; ports 8080, 443
   n3   C3+C4: bind a port, close a port after its drain; port 9000
   rollout   canary on 1 node, 10 % -> 100 %
 ! node n3 is down

@@ -65,7 +65,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
 fn render(changed: &AppChanged, replicas: Option<u32>, app: Option<&App>) -> String {
     let name = &changed.app;
     let to = match replicas {
-        None => "is scaled by its spec again".to_owned(),
+        None => "follows the replicas of its spec again".to_owned(),
         Some(0) => "is scaled to all nodes that match its placement".to_owned(),
         Some(count) => format!("is scaled to {}", plural(count as usize, "node")),
     };
@@ -113,7 +113,7 @@ mod tests {
             ),
             (Some(9), Some(app(3)), "✓ web is scaled to 9 nodes, but only 3 are eligible"),
             (Some(0), Some(app(3)), "✓ web is scaled to all nodes that match its placement; see"),
-            (None, Some(app(3)), "✓ web is scaled by its spec again; see"),
+            (None, Some(app(3)), "✓ web follows the replicas of its spec again; see"),
         ] {
             let text = render(&changed, replicas, app.as_ref());
             assert!(text.starts_with(expected), "{text}");

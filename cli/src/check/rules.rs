@@ -156,7 +156,12 @@ fn check_data_plane(snapshot: &FleetSnapshot) -> Vec<Check> {
 
 fn check_app(app: &App) -> Option<Check> {
     let first_problem = app.troubles.iter().map(|problem| format!(": {problem}")).next().unwrap_or_default();
-    let message = format!("app {} is {}{}", app.name, app.state, printable(&first_problem));
+    let message = format!(
+        "app {} {}{}",
+        app.name,
+        if app.state == "failed" { "failed to roll out".to_owned() } else { format!("is {}", app.state) },
+        printable(&first_problem)
+    );
     let help = format!("flotilla app describe {}", app.name);
     match app.state.as_str() {
         "down" | "degraded" | "failed" => Some(Check::problem("W0713", message, &help)),

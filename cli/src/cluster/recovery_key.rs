@@ -30,7 +30,7 @@ const FILE_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RecoveryKeyCommand {
-    /// Generate a recovery key, write it to a file, and store its public half in the cluster
+    /// Generate a recovery key, write it to a file, and store its public key in the cluster
     ///
     /// The file is an age identity. Keep it off the nodes and apart from the backups: together they contain every secret
     /// of the cluster. Backups that were made earlier still need the key that was set then.
@@ -47,7 +47,7 @@ pub(crate) enum RecoveryKeyCommand {
         /// Public key as `age-keygen -y KEYFILE` prints it: age1…
         recipient: String,
     },
-    /// Print the public half of the recovery key
+    /// Print the public key of the recovery key pair
     #[command(after_help = "Examples:
   flotilla cluster recovery-key show
 

@@ -1,4 +1,4 @@
-//! `flotilla cluster rejoin`: makes one node set its store aside and join the cluster that has a leader.
+//! `flotilla cluster rejoin`: makes one node archive its Raft data and join the cluster that has a leader.
 
 use flotilla_api::v1::{RejoinReply, RejoinRequest};
 use serde_json::{Value, json};
@@ -10,7 +10,7 @@ use crate::{
     globals::GlobalArgs,
 };
 
-/// Make a node set its store aside and join again under a new id
+/// Make a node archive its Raft data and join again under a new id
 ///
 /// Nodes do this automatically when the right side is unambiguous; otherwise an alarm recommends this command. If
 /// `cluster recover` has split the cluster, the node joins the other side. Otherwise it gets a fresh copy of its own
@@ -65,7 +65,7 @@ fn render_plan(plan: &RejoinReply) -> String {
         }
         false => "",
     };
-    format!("Node {node} sets its store aside and joins {side} {cluster_name} (id {cluster_id}).{loss}")
+    format!("Node {node} archives its Raft data and joins {side} {cluster_name} (id {cluster_id}).{loss}")
 }
 
 fn as_json(reply: &RejoinReply) -> Value {

@@ -98,7 +98,7 @@ fn render_summary(reply: &ClusterStatusReply, style: Style) -> String {
     if !is_from_leader(reply) {
         // Nodes report only to the leader, so the responding node does not know which nodes are up.
         let leader = match reply.leader {
-            0 => style.red(&format!("{answered_by} knows no leader")),
+            0 => style.red(&format!("{answered_by} has no leader")),
             _ => style.red(&format!("leader {} is unreachable from {answered_by}", reply.leader_name)),
         };
         return format!("{name}   {leader} (term {term})   {} voters   commit {commit}", reply.voters);

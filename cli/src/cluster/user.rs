@@ -110,9 +110,9 @@ async fn add(args: AddArgs, globals: &GlobalArgs) -> Result<Exit, Failure> {
         globals,
         &reply.token,
         &format!(
-            "{} is {role}{in_team}, and gets a certificate {} within {} with:  flotilla --addr {} context add {} --token-file FILE",
+            "added user {} ({role}{in_team}). The token is {} and expires in {}. To log in:  flotilla --addr {} context add {} --token-file FILE",
             args.name,
-            if args.uses > 1 { "each time" } else { "once" },
+            if args.uses > 1 { "reusable" } else { "single-use" },
             super::token::format_granted_ttl(args.ttl, reply.ttl_ms),
             client.first_address(),
             reply.cluster_name,

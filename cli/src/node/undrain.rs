@@ -10,7 +10,7 @@ use crate::{
 
 /// Cancel the drain of a node, in any phase
 ///
-/// If the drain has not finished, the node still has all its apps and takes traffic again immediately. Otherwise its
+/// If the drain has not finished, the node still has all its apps and receives traffic again immediately. Otherwise its
 /// apps are placed on it again as soon as their old ports have closed.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
@@ -21,5 +21,5 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    set::run(globals, args.node, Action::Undrain, "takes traffic again").await
+    set::run(globals, args.node, Action::Undrain, "receives traffic again").await
 }

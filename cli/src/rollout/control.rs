@@ -42,11 +42,11 @@ pub(crate) struct ResumeArgs {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla rollout promote web
-  flotilla rollout promote web --full      skip the remaining bakes and gates")]
+  flotilla rollout promote web --full      skip the remaining bake times and canary analysis")]
 pub(crate) struct PromoteArgs {
     #[command(flatten)]
     pub(super) target: RolloutSelector,
-    /// Skip the remaining bakes and gates, but still wait for readiness
+    /// Skip the remaining bake times and canary analysis, but still wait for readiness
     #[arg(long)]
     pub(super) full: bool,
 }

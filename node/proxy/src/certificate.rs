@@ -177,7 +177,7 @@ mod tests {
         }
         let other = KeyPair::generate().unwrap().serialize_pem();
         let error = check(certificate.pem().into(), other.into()).err().unwrap();
-        assert_eq!(error, "the key is not the key of the certificate");
+        assert_eq!(error, "the key does not match the certificate");
     }
 
     #[test]

@@ -865,6 +865,7 @@ impl ControlState {
         same.any(|(_, port)| port.stage == PortStage::Listening)
     }
 
+    #[cfg(feature = "test-hooks")]
     pub(crate) fn listener_id(&self, key: PortKey) -> Option<u64> {
         self.ports.get(&key).map(|port| port.listener.id)
     }

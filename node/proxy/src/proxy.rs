@@ -754,6 +754,7 @@ impl Inner {
     }
 }
 
+#[cfg(feature = "test-hooks")]
 fn tcp_port_key(address: IpAddr, port: u16) -> PortKey {
     PortKey { address, port, transport: TransportProtocol::Tcp }
 }

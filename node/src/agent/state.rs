@@ -22,7 +22,7 @@ pub(super) struct GenerationRecord {
     pub(super) runtime: RuntimeInfo,
     /// Why the generation was rejected; `None` if nothing has failed.
     pub(super) rejection: Option<GenerationRejection>,
-    /// Why the generation is waiting for a certificate; `None` if it is not.
+    /// Why this version of the app cannot be prepared until a certificate arrives; `None` if it needs none.
     pub(super) waiting: Option<String>,
 }
 
@@ -34,7 +34,7 @@ pub(super) struct RuntimeInfo {
     /// When the generation will have served long enough without a crash to be considered stable; `None` if it is not in
     /// that observation period.
     pub(super) bake_end: Option<Instant>,
-    /// Number of times that the agent repaired configuration drift in the generation.
+    /// Number of times that the agent found the proxy serving something else than the app's spec, and corrected it.
     pub(super) repairs: u64,
 }
 

@@ -60,7 +60,7 @@ fn seal_checked(
     let identity = credentials.require_identity()?;
     let key = data_key(fleet, &identity).map_err(internal_error)?;
     check_content(fleet, &key, &name, &content).map_err(|reason| {
-        let help = match reason.contains("is not the key of") {
+        let help = match reason.contains("does not match") {
             true => "nothing was changed; to replace a certificate and a key that are separate secrets, first put the old \
                      and the new key together in the key's secret, then the new certificate",
             false => "nothing was changed; correct the content, or put it under a new name and apply the app with that",

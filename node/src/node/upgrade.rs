@@ -247,7 +247,7 @@ impl Node {
         };
         match result {
             Ok(new_process) => {
-                info!(without_a_member = ?started.elapsed(), "the new process is now the cluster member");
+                info!(handover_time = ?started.elapsed(), "the new process is now the cluster member");
                 Ok(Ok(new_process))
             }
             Err(reason) => {

@@ -207,7 +207,7 @@ async fn a_follower_forwards_xds_to_the_leader_in_a_cluster_with_mtls() {
     }
     let (fleet, _echo) = fleet_with_web().await;
     let follower = (fleet.leader().await + 1) % 3;
-    fleet.cli(["cluster", "secure"]).await.assert_exit(0);
+    assert_eq!(fleet.cli(["cluster", "status", "-o", "json"]).await.assert_exit(0).json()["trust"], "closed");
     fleet.cli(["balancer", "add", "envoy", "mesh", "--port", "7403"]).await.assert_exit(0);
     let envoy = start_with_xds_servers(&fleet, false, &fleet.nodes()[follower..=follower]).unwrap();
     wait_for_balancer(&fleet, "mesh", "in sync", &["n1 ready", "n2 ready", "n3 ready"]).await;

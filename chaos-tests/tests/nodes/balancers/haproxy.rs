@@ -238,7 +238,11 @@ async fn haproxy_sync_errors_are_reported() {
     let duplicate = ["balancer", "add", "haproxy", "edge", "--address", "127.0.0.1:1"];
     fleet.cli(duplicate).await.assert_exit(1).assert_contains("E0321");
     let socket = ["balancer", "add", "haproxy", "other", "--address", "/run/haproxy.sock"];
-    fleet.cli(socket).await.assert_exit(2).assert_contains("a unix socket is on one machine");
+    fleet
+        .cli(socket)
+        .await
+        .assert_exit(2)
+        .assert_contains("a Unix socket is reachable from one machine only");
     let portless = ["balancer", "add", "haproxy", "other", "--address", "10.0.0.9"];
     fleet.cli(portless).await.assert_exit(2).assert_contains("`10.0.0.9` has no port: write `10.0.0.9:9999`");
     let unknown_app = ["balancer", "add", "haproxy", "other", "--address", "10.0.0.9:9999", "--app", "wbe"];

@@ -114,9 +114,9 @@ async fn apps_that_share_a_port_must_change_its_settings_together() {
         .await
         .assert_exit(1)
         .assert_contains("app `c`")
-        .assert_contains("make them alike");
+        .assert_contains("give them the same settings");
     fleet.apply(&(app("a", after) + &app("b", after) + &app("c", after))).await.assert_exit(0);
-    fleet.apply(&app("d", before)).await.assert_exit(1).assert_contains("make them alike");
+    fleet.apply(&app("d", before)).await.assert_exit(1).assert_contains("give them the same settings");
     fleet.apply(&app("d", after)).await.assert_exit(0);
     let Some(curl) = peers::program("curl") else { return };
     for (address, host) in fleet.port(9080).into_iter().zip(["Host: a.test", "Host: c.test"]) {

@@ -29,7 +29,7 @@ async fn the_ca_is_rotated_under_load_without_failed_requests() {
     let rotation = async {
         fleet.cli(["cluster", "ca", "rotate"]).await.assert_exit(0);
         // Overlapping rotations would leave some clients trusting none of the current CAs.
-        fleet.cli(["cluster", "ca", "rotate"]).await.assert_exit(1).assert_contains("still believed");
+        fleet.cli(["cluster", "ca", "rotate"]).await.assert_exit(1).assert_contains("still trusted");
         fleet.cli(["cluster", "ca", "rotate", "--finish"]).await.assert_exit(0);
     };
     with_concurrent_writes(&fleet, "replaced", rotation).await;

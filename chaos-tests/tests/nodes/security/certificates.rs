@@ -116,7 +116,7 @@ async fn a_certificate_serves_on_every_node_and_its_key_is_on_no_disk() {
     ca.import(&fleet, "second")
         .await
         .assert_exit(2)
-        .assert_contains("the key is not the key of the certificate");
+        .assert_contains("the key does not match the certificate");
     fleet
         .cli(["cert", "remove", "shop"])
         .await

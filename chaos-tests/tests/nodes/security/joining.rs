@@ -46,7 +46,7 @@ async fn one_command_creates_a_secured_cluster_of_three_machines() {
         .cli(["events"])
         .await
         .assert_exit(0)
-        .assert_contains("was let in from 198.18.0.2:7400, invited by `cluster init`");
+        .assert_contains("admitted from 198.18.0.2:7400, invited by `cluster init`");
 
     // A remote client without a certificate gets an error that says what is missing and who can issue it.
     let endpoint = tonic::transport::Endpoint::from_static("http://198.18.0.2:7400");

@@ -61,15 +61,16 @@ async fn a_user_has_the_permissions_of_the_role_and_none_after_removal() {
     assert_output(
         as_user(&fleet, "ann", "node cordon n2"),
         1,
-        "this needs the role operator, and the caller is deployer",
+        "permission denied: requires the role operator, but the caller is deployer",
     );
     let audit = fleet.cli(["audit"]).await.assert_exit(0).stdout;
     assert!(audit.contains("ann from 198.18.0.254: apply shop-web: done"), "{audit}");
-    assert!(audit.contains("admin from 198.18.0.254: make ann deployer: done"), "{audit}");
+    assert!(audit.contains("admin from 198.18.0.254: give user ann the role deployer: done"), "{audit}");
     // Requests that are denied before they reach the Raft log are reported to the leader shortly afterwards.
-    for refused in
-        ["change bank: ann may change shop-*, but not bank", "set node: this needs the role operator"]
-    {
+    for refused in [
+        "change bank: ann may change shop-*, but not bank",
+        "set node: permission denied: requires the role operator",
+    ] {
         eventually("the audit log has the denied request", SOON, async || {
             let audit = fleet.cli(["audit"]).await.assert_exit(0).stdout;
             if audit.contains(&format!("ann from 198.18.0.254: {refused}")) { Ok(()) } else { Err(audit) }

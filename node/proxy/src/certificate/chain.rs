@@ -43,7 +43,7 @@ pub(crate) fn assemble(
     let found = match_key(&certificates, key.keys()?, provider)
         .map_err(|reason| format!("{}: {reason}", key.path()))?;
     let Some((leaf_index, signing, key_der)) = found else {
-        return Err(format!("{} is not the key of {}", key.path(), chain.path()));
+        return Err(format!("{} does not match {}", key.path(), chain.path()));
     };
     Ok(ChainAndKey { leaf: certificates.remove(leaf_index), others: certificates, key: signing, key_der })
 }

@@ -199,7 +199,7 @@ async fn an_unusable_certificate_is_reported_before_traffic_shifts() {
     let path = ca.directory.path();
     std::fs::copy(path.join("other.key"), path.join("web.key")).unwrap();
     let proxy = proxy();
-    for (name, expected) in [("web", "is not the key of"), ("missing", "there is no certificate `missing`")] {
+    for (name, expected) in [("web", "does not match"), ("missing", "there is no certificate `missing`")] {
         let (app, _) = app(Protocol::Tcp, &["127.0.0.1:1".parse().unwrap()]);
         let error = proxy.prepare(with_tls(app, ca.tls(&[name]))).await.unwrap_err();
         assert!(error.to_string().contains(expected), "{error}");

@@ -364,8 +364,9 @@ fn denial_status(cluster: &str, denied: DenyReason) -> Status {
                     "a node identity".to_owned()
                 }
             };
-            let message =
-                format!("this needs {needed}, and the caller is {has}; a cluster admin can change that");
+            let message = format!(
+                "permission denied: requires {needed}, but the caller is {has}; a cluster admin can change that"
+            );
             status(PermissionDenied, &message, "E0604", CERTIFICATE_HINT)
         }
         DenyReason::ConfinedToTeam => status(

@@ -128,7 +128,9 @@ fn node_status(
     let Some(report) = observed.recent_report(node) else {
         return match observed.reports.get(&node) {
             _ if !observed.grace_period_elapsed() => NodeStatus::Unknown,
-            Some(ObservedNode { stopping: true, .. }) => NodeStatus::Failing("it has stopped".to_owned()),
+            Some(ObservedNode { stopping: true, .. }) => {
+                NodeStatus::Failing("the node has stopped".to_owned())
+            }
             Some(ObservedNode { age, .. }) => {
                 NodeStatus::Failing(format!("it has not reported for {}", seconds(*age)))
             }

@@ -81,7 +81,7 @@ fn nodes_with(view: &AppView<'_>, generation: GenerationId) -> BTreeSet<NodeId> 
 }
 
 /// The nodes to add to `current` so that `spec` has all its replicas. Those in `preferred` are chosen first, so that
-/// both generations go to the same replacement node.
+/// the old and the new version of an app in a rollout go to the same replacement node.
 fn missing_nodes(
     view: &AppView<'_>,
     spec: &AppSpec,

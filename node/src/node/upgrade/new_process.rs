@@ -2,7 +2,7 @@
 //! old process notices.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     io,
     os::{fd::AsFd as _, unix::net::UnixStream},
     sync::Arc,
@@ -123,7 +123,11 @@ impl OldProcess {
         proxy.inherit(apps)?;
         sockets::inherit(own.into_iter().zip(sockets).collect());
         #[cfg(feature = "test-hooks")]
-        crate::failpoints::trigger(crate::failpoints::Failpoint::TakeOver, &BTreeMap::new(), &|| {});
+        crate::failpoints::trigger(
+            crate::failpoints::Failpoint::TakeOver,
+            &std::collections::BTreeMap::new(),
+            &|| {},
+        );
         if fleet.is_empty() {
             return Ok(None);
         }

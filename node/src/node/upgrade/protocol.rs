@@ -65,7 +65,7 @@ pub(super) struct Handoff {
     pub(super) node: u64,
     /// Size in bytes of the fleet state that the node served last. The state follows, before the sockets.
     pub(super) fleet_bytes: usize,
-    /// Ports of apps with their number of sockets, in the order of the descriptors.
+    /// Listening addresses of apps, each with its number of sockets. Their file descriptors are passed in this order.
     pub(super) apps: Vec<(IpAddr, u16, usize)>,
     /// The node's own listening addresses, as opposed to those of apps, with one socket each.
     pub(super) own: Vec<SocketAddr>,

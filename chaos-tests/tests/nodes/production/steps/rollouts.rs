@@ -141,7 +141,7 @@ async fn try_as_deployer(arguments: &str) -> Result<String, String> {
     );
     // On a busy machine the command's connect timeout can be too short.
     wait_until(&format!("`{arguments}` reaches a node"), async || match try_sh(&script).await {
-        Err(output) if output.contains("no node answers") => Err(output),
+        Err(output) if output.contains("failed to connect") => Err(output),
         result => Ok(result),
     })
     .await
