@@ -607,6 +607,7 @@ impl Head {
         self.slots.push(HeaderSlot { name, value, kind, is_canonical });
     }
 
+    #[inline]
     fn slice(&self, span: Span) -> &[u8] {
         slice(&self.bytes, span)
     }
@@ -833,6 +834,7 @@ pub fn escape_target(target: &str) -> Cow<'_, str> {
     encoded.into()
 }
 
+#[inline]
 fn slice(bytes: &[u8], span: Span) -> &[u8] {
     &bytes[span.start as usize..span.end as usize]
 }
@@ -848,6 +850,7 @@ fn offset(message: &[u8], part: &[u8]) -> usize {
 }
 
 #[allow(clippy::cast_possible_truncation, reason = "the bytes of a head are bounded far below 2^32")]
+#[inline]
 fn span(start: usize, end: usize) -> Span {
     Span { start: start as u32, end: end as u32 }
 }

@@ -20,6 +20,7 @@ impl Head {
         self.bytes.is_empty()
     }
 
+    #[inline]
     pub(super) fn push_bytes(&mut self, bytes: &[u8]) -> Span {
         let start = self.bytes.len();
         self.bytes.extend_from_slice(bytes);
