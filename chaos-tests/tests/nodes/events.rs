@@ -81,8 +81,8 @@ async fn every_node_lists_events_and_the_stream_continues_after_the_leader_dies(
     assert_eq!((serves["kind"].as_str(), serves["app"].as_str()), (Some("Event"), Some("web")));
 
     fleet.node_mut(leader).kill();
-    let same = format!("node {} leads", fleet.node(leader).name());
-    let leads = |message: &str| message.contains(" leads (term ") && !message.starts_with(&same);
+    let same = format!("node {} became the leader", fleet.node(leader).name());
+    let leads = |message: &str| message.contains(" became the leader (term ") && !message.starts_with(&same);
     stream.wait_for("another node is the leader", leads).await;
 
     fleet.apply(&spec::app("web", "9000", &[new.address()], "")).await.assert_exit(0);
