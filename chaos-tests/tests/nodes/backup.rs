@@ -220,7 +220,11 @@ async fn users_keep_their_credentials_and_lost_nodes_gain_no_access() {
     let laptop = fleet.file("admin.toml", &run(&fleet, "context export fra").await);
     assert_output(as_user(&fleet, "laptop", &format!("context add fra -f {laptop}")), 0, "saved");
     run(&fleet, "cluster token create").await;
-    assert_output(as_user(&fleet, "bob", "cluster recovery-key create own.key"), 1, "needs the role admin");
+    assert_output(
+        as_user(&fleet, "bob", "cluster recovery-key create own.key"),
+        1,
+        "requires the role admin",
+    );
     assert!(!fleet.directory().join("bob/own.key").exists());
     run(&fleet, "cluster backup backup").await;
     // A context with the key and certificate on the disk of the node that is about to be lost.

@@ -97,7 +97,7 @@ async fn a_member_changes_and_sees_only_what_belongs_to_the_team() {
         .run(&format!("app apply -f {web}"))
         .await
         .assert_exit(1)
-        .assert_contains("needs the role deployer");
+        .assert_contains("requires the role deployer");
     ann.run(&format!("app apply -f {web}")).await.assert_exit(0);
     let third = write_spec_dir(&fleet, "third", &spec::app("third", "9002", &target, ""));
     for command in ["app plan", "app apply"] {

@@ -39,7 +39,7 @@ pub enum MalformedHead {
     Syntax,
     /// A line ends with a bare LF, which other parsers may not treat as a line ending (RFC 9112 §2.2).
     BareLineFeed,
-    /// More than [`EMPTY_LINES_MAX`] empty lines before the request.
+    /// More than `EMPTY_LINES_MAX` empty lines before the request.
     TooManyEmptyLines,
     /// The request target has characters that no URI may contain, or a fragment, which parsers handle inconsistently.
     InvalidTarget,

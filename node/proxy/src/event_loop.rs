@@ -145,7 +145,7 @@ async fn run(worker: Rc<Worker>, mut inbox: mpsc::Receiver<WorkerCommand>) {
     worker.log.flush();
 }
 
-/// Runs periodic maintenance for the lifetime of the worker; see [`SweepList`].
+/// Runs periodic maintenance for the lifetime of the worker; see `SweepList`.
 async fn run_maintenance(worker: &Rc<Worker>) {
     let mut interval = tokio::time::interval(MAINTENANCE_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -38,7 +38,7 @@ use handshake::{Negotiated, PeekError, PeekedHello, accept_tls, peek_server_name
 /// The future that serves a connection once the listener filters have run.
 type SessionFuture = Pin<Box<dyn Future<Output = ()>>>;
 
-/// Serves a connection on a port that has [`ListenerFilters`], or that several apps share.
+/// Serves a connection on a port that has `ListenerFilters`, or that several apps share.
 ///
 /// The setup future is boxed separately and freed before the session starts, because a handshake needs several times as
 /// much memory as an idle connection.

@@ -381,7 +381,7 @@ impl Family {
     }
 }
 
-/// The values of the `reason` metric label for failed TLS handshakes, in the order of [`FailureReason`].
+/// The values of the `reason` metric label for failed TLS handshakes, in the order of `FailureReason`.
 pub(crate) const HANDSHAKE_FAILURE_REASONS: [&str; 15] = [
     "not_tls",
     "unknown_server_name",
