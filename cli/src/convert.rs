@@ -145,6 +145,9 @@ fn convert_fproxy(text: &str) -> Result<Conversion, serde_json::Error> {
             access: Default::default(),
             placement: Default::default(),
             rollout: Default::default(),
+
+            cors: None,
+            request_headers: Default::default(),
         });
     }
     let violations = apps

@@ -15,7 +15,7 @@
 
 use std::fmt;
 
-use flotilla_spec::{AppSpec, Balance, HeaderEdits, MaxParallel, Protocol};
+use flotilla_spec::{AppSpec, Balance, CheckKind, HeaderEdits, MaxParallel, Pool, Protocol, Route};
 use serde_json::Value;
 
 use crate::{
@@ -80,6 +80,24 @@ pub const FIELDS: &[(&str, Option<&str>, SchemaVersion)] = &[
     ("filter.vm_config", None, SchemaVersion::V0_3),
     ("listen.tls.client_auth", None, SchemaVersion::V0_3),
     ("listen.tls.client_crl", None, SchemaVersion::V0_3),
+    ("request_headers", None, SchemaVersion::V0_3),
+    ("cors", None, SchemaVersion::V0_3),
+    ("response_headers.hsts_subdomains", None, SchemaVersion::V0_3),
+    ("response_headers.hsts_preload", None, SchemaVersion::V0_3),
+    ("upstream.host", None, SchemaVersion::V0_3),
+    ("check.headers", None, SchemaVersion::V0_3),
+    ("access.api_key", None, SchemaVersion::V0_3),
+    ("access.inherit", None, SchemaVersion::V0_3),
+    ("access.jwt.cookie", None, SchemaVersion::V0_3),
+    ("access.jwt.require", None, SchemaVersion::V0_3),
+    ("route.access", None, SchemaVersion::V0_3),
+    ("route.limits", None, SchemaVersion::V0_3),
+    ("route.timeouts", None, SchemaVersion::V0_3),
+    ("route.retry", None, SchemaVersion::V0_3),
+    ("route.cors", None, SchemaVersion::V0_3),
+    ("route.compression", None, SchemaVersion::V0_3),
+    ("route.log", None, SchemaVersion::V0_3),
+    ("route.rewrite.reverse", None, SchemaVersion::V0_3),
     // In version 0.1 an absent field means 30 s, so its members cannot distinguish the two.
     ("timeouts.response_header", Some("30s"), SchemaVersion::V0_2),
 ];
@@ -325,6 +343,9 @@ fn required_by_values(spec: &AppSpec) -> Option<RequiredVersion> {
         }
         MaxParallel::Auto | MaxParallel::Nodes(_) => {}
     }
+    if let Some(feature) = new_route_or_pool_value(spec) {
+        return Some(RequiredVersion { since: SchemaVersion::V0_3, feature: feature.to_owned() });
+    }
     if spec.balance.panic_threshold == OLD_PANIC_THRESHOLD {
         return Some(RequiredVersion {
             since: SchemaVersion::V0_3,
@@ -382,6 +403,25 @@ fn required_by_values(spec: &AppSpec) -> Option<RequiredVersion> {
     }
     let source = targets_of(spec).find_map(|(_, target)| target.source())?;
     Some(RequiredVersion { since: SchemaVersion::V0_2, feature: format!("`{source}:` targets") })
+}
+
+/// Describes a value in a route, a pool or the health check that versions before 0.3 do not support, if there is one.
+fn new_route_or_pool_value(spec: &AppSpec) -> Option<&'static str> {
+    let any_route = |has: fn(&Route) -> bool| spec.route.iter().any(has);
+    let uses_claim = |route: &Route| {
+        let HeaderEdits { set, add, remove: _ } = &route.request_headers;
+        set.values().chain(add.values()).any(|value| value.contains(flotilla_spec::CLAIM_PLACEHOLDER_PREFIX))
+    };
+    [
+        (spec.pool.values().any(Pool::has_overrides), "settings on a pool"),
+        (spec.check.kind == CheckKind::Http && !spec.check.body.is_empty(), "`body` in an HTTP check"),
+        (any_route(|route| route.name.is_empty()), "routes without a name"),
+        (any_route(|route| !route.matches.other_path_prefixes.is_empty()), "a list in `path_prefix`"),
+        (any_route(Route::uses_capture_groups), "capture groups of `path_regex`"),
+        (any_route(uses_claim), "a JWT claim in a header"),
+    ]
+    .into_iter()
+    .find_map(|(is_used, feature)| is_used.then_some(feature))
 }
 
 /// The schema version that is required by the fields of a spec. The canonical form omits default values, so any field

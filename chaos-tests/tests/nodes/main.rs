@@ -41,6 +41,7 @@ mod operator_commands;
 mod otlp;
 mod partitions;
 mod poison;
+mod policies;
 mod production;
 mod propagation;
 mod recovery;

@@ -17,11 +17,13 @@ mod proxy;
 mod retry;
 mod route;
 
-pub use access::{AccessConfig, BasicConfig, ForwardAuthConfig, GrpcAuthConfig, JwtAlgorithm, JwtConfig};
+pub use access::{
+    AccessConfig, ApiKeyConfig, BasicConfig, ForwardAuthConfig, GrpcAuthConfig, JwtAlgorithm, JwtConfig,
+};
 pub use compression::{CompressionConfig, ContentCoding};
 pub use error_page::ErrorPageConfig;
 pub use filter::{FilterConfig, FilterFailure, FilterModule};
-pub use flotilla_spec::{MetricsDetail, Trace as TraceConfig};
+pub use flotilla_spec::{Cors as CorsConfig, MetricsDetail, Override, Trace as TraceConfig};
 pub(crate) use limits::HTTP1_REQUESTS_PER_CONNECTION;
 pub use limits::{Limits, RateConfig, RateKey, Timeouts};
 pub use log::{LogConfig, LogField, LogFormat, LogTo};
@@ -36,8 +38,8 @@ pub use port::{
 pub use proxy::{Http2Limits, NamesPolicy, ProxyConfig};
 pub use retry::{HedgeConfig, RetryConfig, RetryMethods, RetryOn};
 pub use route::{
-    EditConfig, MirrorConfig, PathMatch, RedirectConfig, RespondConfig, RewriteConfig, RouteConfig, RouteTo,
-    SplitConfig, StringMatch, ValueMatch,
+    EditConfig, MirrorConfig, PathMatch, RedirectConfig, RespondConfig, RewriteConfig, RouteConfig,
+    RoutePolicy, RouteTo, SplitConfig, StringMatch, ValueMatch,
 };
 
 pub use crate::compat::config::*;
@@ -61,6 +63,8 @@ pub struct AppConfig {
     pub limits: Limits,
     pub retry: RetryConfig,
     pub access: AccessConfig,
+    /// CORS policy; `None` = off.
+    pub cors: Option<CorsConfig>,
     /// Compression of responses; `None` = off.
     pub compression: Option<CompressionConfig>,
     /// Custom error pages.
@@ -101,6 +105,12 @@ impl AppConfig {
         Self::new(app, PortConfig::new(listen, Protocol::Udp), pool)
     }
 
+    /// Returns the access settings of the app, and of each route that has a policy.
+    pub(crate) fn access_configs(&self) -> impl Iterator<Item = &AccessConfig> {
+        let policies = self.routes.iter().filter_map(|route| route.policy.as_deref());
+        std::iter::once(&self.access).chain(policies.map(|policy| &policy.access))
+    }
+
     fn new(app: &str, port: PortConfig, pool: PoolConfig) -> Self {
         Self {
             app: app.into(),
@@ -113,6 +123,7 @@ impl AppConfig {
             limits: Limits::default(),
             retry: RetryConfig::default(),
             access: AccessConfig::default(),
+            cors: None,
             compression: None,
             error_pages: Vec::new(),
             filters: Vec::new(),

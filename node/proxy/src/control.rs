@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use crate::{
     certificate::store,
     config::{AppConfig, Limits, NamesPolicy, Protocol, TransportProtocol},
+    generation::policy::{Policies, PolicyState},
     generation::{
         state::{ActiveConfig, Generation, TrafficSplit},
         stats::GenerationStats,
@@ -143,8 +144,7 @@ struct AppState {
     membership: Arc<Membership>,
     sources: Option<Arc<SourceCounts>>,
     concurrency_limits: Option<Arc<ConcurrencyLimits>>,
-    rate_limits: Option<Arc<RateLimiter>>,
-    auth: Option<Arc<Auth>>,
+    policy_state: PolicyState,
     /// The generations by number. They are boxed, because even a `BTreeMap` with one entry allocates space for eleven.
     generations: BTreeMap<u64, Box<GenerationEntry>>,
     /// The traffic split between two serving generations; `None` if at most one serves.
@@ -232,15 +232,6 @@ impl AppState {
             }
         }
         serving_claims
-    }
-
-    /// Returns the app's rate limiter. That of the latest generation is reused, with its state, if the settings are equal.
-    fn rate_limiter(&mut self, limits: &Limits) -> Option<Arc<RateLimiter>> {
-        let config = limits.rate.as_ref()?;
-        let existing = self.rate_limits.take().filter(|existing| existing.config == *config);
-        let limiter = existing.unwrap_or_else(|| Arc::new(RateLimiter::new(config)));
-        self.rate_limits = Some(Arc::clone(&limiter));
-        Some(limiter)
     }
 
     /// Returns the configuration that a port should route to: one serving generation, or a split between two.
@@ -338,7 +329,7 @@ impl ControlState {
         for tls in listener_filters.iter().flatten().filter_map(|filters| filters.tls.as_ref()) {
             self.tls.push(Arc::downgrade(tls));
         }
-        let access_rules = AccessRules::compile(config, &mut app.sources);
+        let access_rules = AccessRules::compile(config, &compiled.route_policies, &mut app.sources);
         let auth_context = AuthContext {
             app: &config.app,
             membership: &app.membership,
@@ -346,18 +337,18 @@ impl ControlState {
             tasks: compiler.tasks,
             runtime: compiler.runtime,
         };
-        let auth = Auth::compile(&config.access, app.auth.as_ref(), &auth_context);
-        let auth = auth.map_err(PrepareError::Invalid)?;
-        self.auth.extend(auth.iter().filter(|auth| auth.has_files()).map(Arc::downgrade));
-        app.auth.clone_from(&auth);
+        let (policies, policy_state) =
+            Policies::compile(config, &compiled.route_policies, &app.policy_state, &auth_context)
+                .map_err(PrepareError::Invalid)?;
+        self.auth.extend(policy_state.auth.iter().filter(|auth| auth.has_files()).map(Arc::downgrade));
+        app.policy_state = policy_state;
         let limits = &config.limits;
         let resources = AppResources {
             connection_limit: Arc::clone(&app.connection_limit),
             membership: Arc::clone(&app.membership),
             concurrency_limits: ConcurrencyLimits::is_configured(limits)
                 .then(|| Arc::clone(app.concurrency_limits.get_or_insert_default())),
-            rate_limits: app.rate_limiter(limits),
-            auth,
+            policies,
             access_rules,
             listener_filters,
             weights: self.weights.get(&config.app).cloned().unwrap_or_default(),

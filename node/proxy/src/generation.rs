@@ -4,6 +4,7 @@ pub(crate) mod filters;
 pub(crate) mod heavy_hitters;
 pub mod layers;
 mod log;
+pub(crate) mod policy;
 pub(crate) mod session;
 pub(crate) mod split;
 pub(crate) mod state;

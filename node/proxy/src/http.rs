@@ -33,6 +33,7 @@ pub(crate) mod parking;
 
 // Message parsing and serialization.
 pub(crate) mod body;
+pub(crate) mod cors;
 pub(crate) mod date;
 pub(crate) mod headers;
 pub(crate) mod path;

@@ -438,7 +438,7 @@ cells! {
     /// Requests of one app that its auth providers rejected on one worker: denied, or not checked because of a failure.
     AuthMetrics {
         basic_denied: LocalCounter, basic_failed: LocalCounter, jwt_denied: LocalCounter, jwt_failed: LocalCounter, forward_denied: LocalCounter,
-        forward_failed: LocalCounter, grpc_denied: LocalCounter, grpc_failed: LocalCounter,
+        forward_failed: LocalCounter, grpc_denied: LocalCounter, grpc_failed: LocalCounter, api_key_denied: LocalCounter,
     }
 }
 
@@ -451,6 +451,7 @@ impl AuthMetrics {
         AuthMetrics {
             basic_denied: refused("basic", "denied"),
             basic_failed: refused("basic", "failed"),
+            api_key_denied: refused("api_key", "denied"),
             jwt_denied: refused("jwt", "denied"),
             jwt_failed: refused("jwt", "failed"),
             forward_denied: refused("forward", "denied"),

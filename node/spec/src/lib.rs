@@ -14,6 +14,7 @@ mod units;
 mod wasm;
 
 // Parsing.
+mod capture_groups;
 mod decode;
 mod document;
 mod encoding;
@@ -40,6 +41,7 @@ mod serde_impls;
 pub mod fuzz;
 
 pub use canonical::MalformedSpec;
+pub use capture_groups::{TextPart, split_at_groups};
 pub use diagnostic::{Diagnostic, explain};
 pub use document::Format;
 pub use encoding::decode_text;

@@ -8,31 +8,30 @@ use std::{
     net::{IpAddr, Ipv6Addr},
 };
 
-use crate::{AppSpec, CheckKind, Match, Protocol, RedirectHttps, Target, Tls};
+use crate::{AppSpec, Check, CheckKind, Cors, Match, Override, Protocol, RedirectHttps, Target, Tls};
 
 /// Normalizes a whole spec. For example, `müller.example` becomes `xn--mller-kva.example`, and `get` becomes `GET`.
 pub(crate) fn normalize_spec(spec: &mut AppSpec) {
     apply_listener_defaults(spec);
-    // Unless every port is UDP, `auto` already means a TCP check.
-    if spec.check.kind == CheckKind::Tcp && !spec.is_udp() {
-        spec.check.kind = CheckKind::Auto;
-    }
+    let is_udp = spec.is_udp();
+    let pool_checks = spec.pool.values_mut().filter_map(|pool| pool.check.as_mut());
+    pool_checks.chain([&mut spec.check]).for_each(|check| normalize_check(check, is_udp));
     spec.listen.iter_mut().flat_map(|listen| &mut listen.hosts).for_each(normalize_host_or_address);
-    let access = &mut spec.access;
-    let auth_targets = [
-        access.forward.as_mut().map(|forward| &mut forward.targets),
-        access.ext_authz.as_mut().map(|service| &mut service.targets),
-    ];
+    let access = spec.route.iter_mut().map(|route| &mut route.access).chain([&mut spec.access]);
+    let auth_targets = access.flat_map(|access| {
+        let forward = access.forward.as_mut().map(|forward| &mut forward.targets);
+        forward.into_iter().chain(access.ext_authz.as_mut().map(|service| &mut service.targets))
+    });
     let pools = spec.pool.values_mut().map(|pool| &mut pool.targets);
-    pools
-        .chain(auth_targets.into_iter().flatten())
-        .chain([&mut spec.targets])
-        .flatten()
-        .for_each(normalize_target);
+    pools.chain(auth_targets).chain([&mut spec.targets]).flatten().for_each(normalize_target);
     let probes = spec.probe.iter_mut().map(|probe| &mut probe.host);
-    let server = spec.upstream.tls.as_mut().map(|tls| &mut tls.server_name);
-    probes.chain(server).chain([&mut spec.check.host]).flatten().for_each(normalize_host);
+    let tls = spec.pool.values_mut().map(|pool| &mut pool.upstream.tls).chain([&mut spec.upstream.tls]);
+    probes.chain(tls.flatten().map(|tls| &mut tls.server_name)).flatten().for_each(normalize_host);
+    spec.cors.iter_mut().for_each(normalize_cors);
     for route in &mut spec.route {
+        if let Override::Set(cors) = &mut route.cors {
+            normalize_cors(cors);
+        }
         let Match { host: hosts, methods, .. } = &mut route.matches;
         hosts.iter_mut().for_each(normalize_host_or_address);
         // Methods are upper case by convention (RFC 9110 §9.1).
@@ -42,6 +41,32 @@ pub(crate) fn normalize_spec(spec: &mut AppSpec) {
             .iter_mut()
             .filter_map(|redirect| redirect.host.as_mut())
             .for_each(normalize_host_or_address);
+    }
+}
+
+/// `is_udp`: whether every port of the app is UDP.
+fn normalize_check(check: &mut Check, is_udp: bool) {
+    check.kind = match check.kind {
+        CheckKind::Auto if check.http_fields().next().is_some() => CheckKind::Http,
+        // Unless every port is UDP, `auto` already means a TCP check.
+        CheckKind::Tcp if !is_udp => CheckKind::Auto,
+        kind => kind,
+    };
+    check.host.iter_mut().for_each(normalize_host);
+}
+
+/// Writes origins as browsers send them (RFC 6454 §6.2): in lower case, without a default port or a trailing slash.
+fn normalize_cors(cors: &mut Cors) {
+    cors.methods.iter_mut().for_each(|method| method.make_ascii_uppercase());
+    for origin in &mut cors.origins {
+        let lower = origin.to_lowercase();
+        let Some((scheme, host)) = lower.split_once("://") else { continue };
+        let host = host.strip_suffix('/').unwrap_or(host);
+        let host = match (scheme, host.rsplit_once(':')) {
+            ("http", Some((host, "80"))) | ("https", Some((host, "443"))) => host,
+            _ => host,
+        };
+        *origin = format!("{scheme}://{}", to_ascii_host(host));
     }
 }
 

@@ -6,10 +6,10 @@
 use std::{collections::BTreeMap, fmt};
 
 use crate::{
-    ANY_HOST, Access, AppSpec, Balance, Basic, Certificate, CertificateFiles, Check, ErrorPage, ExtAuthz,
-    Filter, ForwardAuth, HeaderEdits, Jwt, Listen, Log, LogOutput, Match, ModuleDigest, Placement, Policy,
-    Pool, Probe, Respond, ResponseHeaders, Route, Target, Tls, UpstreamOptions, UpstreamTls, ValueMatch,
-    Wasm, claims,
+    ANY_HOST, Access, ApiKey, AppSpec, Basic, Certificate, CertificateFiles, Check, ErrorPage, ExtAuthz,
+    Filter, ForwardAuth, HeaderEdits, Jwt, Listen, Log, LogOutput, Match, ModuleDigest, Placement, Pool,
+    PoolUpstream, Probe, Respond, ResponseHeaders, Route, Target, Tls, UpstreamOptions, UpstreamTls,
+    ValueMatch, Wasm, claims,
 };
 
 mod settings;
@@ -111,8 +111,10 @@ pub fn resources(spec: &AppSpec) -> Vec<Reference<'_>> {
         upstream,
         route,
         raw_paths: _,
+        request_headers,
         response_headers,
         access,
+        cors,
         compression,
         error_page,
         filter,
@@ -126,7 +128,7 @@ pub fn resources(spec: &AppSpec) -> Vec<Reference<'_>> {
     let mut list = Collector::default();
     listen.iter().for_each(|listen| list.listen(spec, listen));
     list.targets("targets", targets);
-    pool.values().for_each(|Pool { targets }| list.targets("pool.targets", targets));
+    pool.values().for_each(|pool| list.pool(pool));
     list.upstream(upstream);
     list.access(access);
     route.iter().for_each(|route| list.route(route));
@@ -136,36 +138,13 @@ pub fn resources(spec: &AppSpec) -> Vec<Reference<'_>> {
     log.iter().for_each(|log| list.log(log));
     layers.iter().for_each(|layer| list.add("layers", Resource::Extension(layer)));
     list.placement(placement);
-    let ResponseHeaders { hsts: _, security: _, set, add, remove: _ } = response_headers;
+    let ResponseHeaders { hsts: _, hsts_subdomains: _, hsts_preload: _, security: _, set, add, remove: _ } =
+        response_headers;
     list.header_values("response_headers", set.values().chain(add.values()));
-
-    // Checks connect to the addresses of the targets.
-    let Check {
-        kind: _,
-        path: _,
-        host: _,
-        port: _,
-        interval: _,
-        timeout: _,
-        rise: _,
-        fall: _,
-        expect: _,
-        service: _,
-        close_sessions: _,
-        send: _,
-        body: _,
-    } = check;
-    let Balance { policy, hash_on: _, slow_start: _, zone_aware: _, panic_threshold: _ } = balance;
-    // A strategy only chooses among the app's own targets.
-    let (Policy::P2c
-    | Policy::PeakEwma
-    | Policy::LeastConn
-    | Policy::Random
-    | Policy::RoundRobin
-    | Policy::Maglev
-    | Policy::RingHash
-    | Policy::Rendezvous
-    | Policy::Custom(_)) = policy;
+    list.header_edits("request_headers", request_headers);
+    list.check("check.headers", check);
+    cors.iter().for_each(settings::cors);
+    settings::balance(balance);
     settings::resilience(resolve, outlier, breaker.as_ref(), retry);
     settings::limits(timeouts, limits);
     settings::reporting(compression.as_ref(), trace.as_ref(), metrics);
@@ -249,6 +228,45 @@ impl<'a> Collector<'a> {
         }
     }
 
+    fn pool(&mut self, pool: &'a Pool) {
+        // `resolve`, `balance`, `outlier` and `breaker` have the app's types, which refer to no resource.
+        let Pool { targets, resolve: _, balance: _, check, outlier: _, breaker: _, upstream } = pool;
+        self.targets("pool.targets", targets);
+        check.iter().for_each(|check| self.check("pool.check.headers", check));
+        let PoolUpstream {
+            max_idle: _,
+            warm: _,
+            idle_timeout: _,
+            tcp_keepalive: _,
+            send_proxy: _,
+            protocol: _,
+            tls,
+            host: _,
+        } = upstream;
+        self.upstream_tls("pool.upstream.tls", tls.as_ref());
+    }
+
+    fn check(&mut self, field: &'static str, check: &'a Check) {
+        // Checks connect to the addresses of the targets.
+        let Check {
+            kind: _,
+            path: _,
+            host: _,
+            port: _,
+            interval: _,
+            timeout: _,
+            rise: _,
+            fall: _,
+            expect: _,
+            service: _,
+            close_sessions: _,
+            send: _,
+            body: _,
+            headers,
+        } = check;
+        self.header_values(field, headers.values());
+    }
+
     fn upstream(&mut self, upstream: &'a UpstreamOptions) {
         let UpstreamOptions {
             max_idle: _,
@@ -258,6 +276,7 @@ impl<'a> Collector<'a> {
             send_proxy: _,
             protocol: _,
             tls,
+            host: _,
         } = upstream;
         settings::keepalive(tcp_keepalive);
         self.upstream_tls("upstream.tls", tls.as_ref());
@@ -279,7 +298,11 @@ impl<'a> Collector<'a> {
     }
 
     fn access(&mut self, access: &'a Access) {
-        let Access { allow: _, deny: _, basic, jwt, forward, ext_authz, signer } = access;
+        let Access { allow: _, deny: _, basic, jwt, forward, ext_authz, signer, api_key, inherit: _ } =
+            access;
+        if let Some(ApiKey { keys, header: _ }) = api_key {
+            self.file("access.api_key.keys", keys, Usage::Credentials);
+        }
         if let Some(Basic { realm: _, users: _, file, timeout: _ }) = basic {
             file.iter().for_each(|file| self.file("access.basic.file", file, Usage::Credentials));
         }
@@ -306,6 +329,8 @@ impl<'a> Collector<'a> {
             leeway: _,
             refresh: _,
             refresh_floor: _,
+            cookie: _,
+            require: _,
             timeout: _,
         } = jwt;
         match ["http://", "https://"].iter().find_map(|scheme| jwks.strip_prefix(scheme)) {
@@ -335,22 +360,37 @@ impl<'a> Collector<'a> {
             response_headers,
             mirror,
             connect: _,
+            access,
+            limits,
+            timeouts,
+            // These have the app's types, which refer to no resource.
+            retry: _,
+            cors: _,
+            compression: _,
+            log: _,
         } = route;
+        self.access(access);
+        settings::route_limits(timeouts, limits);
         settings::route(redirect.as_ref(), rewrite, mirror.as_ref());
         // A route sees only the requests for the hosts that its listener claims.
-        let Match { host: _, path: _, path_prefix: _, path_regex: _, methods: _, headers, query, expr: _ } =
-            matches;
+        let Match {
+            host: _,
+            path: _,
+            path_prefix: _,
+            other_path_prefixes: _,
+            path_regex: _,
+            methods: _,
+            headers,
+            query,
+            expr: _,
+        } = matches;
         let exact = headers.values().chain(query.values()).filter_map(|condition| match condition {
             ValueMatch::Exact(value) => Some(value),
             ValueMatch::Present(_) | ValueMatch::Regex(_) => None,
         });
         self.header_values("route.match", exact);
-        for (field, edits) in
-            [("route.request_headers", request_headers), ("route.response_headers", response_headers)]
-        {
-            let HeaderEdits { set, add, remove: _ } = edits;
-            self.header_values(field, set.values().chain(add.values()));
-        }
+        self.header_edits("route.request_headers", request_headers);
+        self.header_edits("route.response_headers", response_headers);
         if let Some(Respond { status: _, headers, body: _ }) = respond {
             self.header_values("route.respond.headers", headers.values());
         }
@@ -410,6 +450,11 @@ impl<'a> Collector<'a> {
         let Placement { replicas: _, regions: _, spread: _, require, autoscale } = placement;
         autoscale.iter().for_each(settings::autoscale);
         self.add("placement.require", Resource::Nodes(require));
+    }
+
+    fn header_edits(&mut self, field: &'static str, edits: &'a HeaderEdits) {
+        let HeaderEdits { set, add, remove: _ } = edits;
+        self.header_values(field, set.values().chain(add.values()));
     }
 
     fn header_values(&mut self, field: &'static str, values: impl Iterator<Item = &'a String>) {

@@ -58,8 +58,11 @@ macro_rules! always_a_table {
 
 mod listen;
 mod log;
+mod overrides;
 mod rollout;
 mod route;
+
+pub(crate) use self::{overrides::one_or_more, route::MatchTable};
 
 /// Deserializes a type that accepts numbers as strings, as in `certificate: 2027`. Only this crate's own deserializer
 /// does that conversion.
@@ -82,6 +85,8 @@ fn deserialize_numbers_as_strings<'de, D: Deserializer<'de>, V: Visitor<'de>>(
 
 always_a_table!(
     Access,
+    ApiKey,
+    Cors,
     Compression,
     ErrorPage,
     Filter,
@@ -117,8 +122,8 @@ always_a_table!(
 
 table!(AppSpec {
     name;
-    description, labels, listen, hosts, tls, redirect_https, response_headers, targets, pool, resolve, balance, check, probe,
-    outlier, breaker, retry, timeouts, limits, upstream, route, raw_paths, access, compression, error_page, filter, log, trace, metrics, layers, placement, rollout,
+    description, labels, listen, hosts, tls, redirect_https, request_headers, response_headers, targets, pool, resolve, balance, check, probe,
+    outlier, breaker, retry, timeouts, limits, upstream, route, raw_paths, access, cors, compression, error_page, filter, log, trace, metrics, layers, placement, rollout,
 } this => Self {
     name: this.name.clone(),
     description: String::new(),
@@ -127,6 +132,7 @@ table!(AppSpec {
     hosts: Vec::new(),
     tls: None,
     redirect_https: Default::default(),
+    request_headers: Default::default(),
     response_headers: Default::default(),
     targets: Vec::new(),
     pool: Default::default(),
@@ -142,6 +148,7 @@ table!(AppSpec {
     upstream: Default::default(),
     route: Vec::new(),
     access: Default::default(),
+    cors: None,
     compression: None,
     error_page: Vec::new(),
     filter: Vec::new(),
@@ -170,11 +177,13 @@ table!(Filter {
 table!(Log { ; format, output, fields, headers, sample, query } _this => Self::default());
 table!(Trace { ; sample } _this => Self::default());
 table!(Metrics { ; detail } _this => Self::default());
-table!(Access { ; allow, deny, basic, jwt, forward, ext_authz, signer } _this => Self::default());
+table!(Access { ; allow, deny, basic, jwt, forward, ext_authz, signer, api_key, inherit } _this => Self::default());
+table!(ApiKey { keys; header } _this => Self::default());
+table!(Cors { origins; methods, headers, expose, credentials, max_age: DurationText } _this => Self::default());
 table!(Basic { ; realm, users, file, timeout: DurationText } _this => Self::default());
 table!(Jwt {
     jwks; ca, issuer, audience, algorithms, header, leeway: DurationText, refresh: DurationText,
-    refresh_floor: DurationText, timeout: DurationText
+    refresh_floor: DurationText, timeout: DurationText, cookie, require
 } _this => Self::default());
 table!(ForwardAuth { targets; path, copy, timeout: DurationText, tls } _this => Self::default());
 table!(ExtAuthz { targets; timeout: DurationText, tls } _this => Self::default());
@@ -182,13 +191,13 @@ table!(Target { address; weight, zone, backup } _this => Self::new("", Self::def
 table!(Balance {
     ; policy, hash_on, slow_start: DurationText, zone_aware, panic_threshold
 } _this => Self::default());
-table!(Pool { ; targets } _this => Self { targets: Vec::new() });
+table!(Pool { ; targets, resolve, balance, check, outlier, breaker, upstream } _this => Self::default());
 table!(Resolve {
     ; mode, family, min_ttl: DurationText, max_ttl: DurationText, stale: DurationText
 } _this => Self::default());
 table!(Check {
     ; kind ["type"], path, host, port, interval: DurationText, timeout: DurationText, rise, fall,
-    expect: StatusesText, service, close_sessions, send, body
+    expect: StatusesText, service, close_sessions, send, body, headers
 } _this => Self::default());
 table!(Probe {
     name;
@@ -214,7 +223,7 @@ table!(Limits {
     max_pending, pending_timeout: DurationText, target_soft, target_hard, rate
 } _this => Self::default());
 table!(Rate { per_second; per: DurationText, key, burst, max_keys } _this => Self::default());
-table!(UpstreamOptions { ; max_idle, warm, idle_timeout: DurationText, tcp_keepalive, send_proxy, protocol, tls } _this => Self::default());
+table!(UpstreamOptions { ; max_idle, warm, idle_timeout: DurationText, tcp_keepalive, send_proxy, protocol, tls, host } _this => Self::default());
 table!(UpstreamTls {
     ; enabled, server_name, ca, certificate, internal, insecure_accept_any_certificate
 } _this => Self::default());

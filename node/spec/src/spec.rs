@@ -10,12 +10,14 @@ use crate::{AppName, units};
 mod access;
 mod acme;
 mod check;
+mod cors;
 mod error_page;
 mod filter;
 mod limits;
 mod listen;
 mod log;
 mod metrics;
+mod overrides;
 mod placement;
 mod resilience;
 mod rollout;
@@ -27,12 +29,14 @@ mod upstream;
 pub use access::*;
 pub use acme::*;
 pub use check::*;
+pub use cors::*;
 pub use error_page::*;
 pub use filter::*;
 pub use limits::*;
 pub use listen::*;
 pub use log::*;
 pub use metrics::*;
+pub use overrides::*;
 pub use placement::*;
 pub use resilience::*;
 pub use rollout::*;
@@ -108,12 +112,18 @@ pub struct AppSpec {
     /// Default HTTPS redirect for all plain HTTP listeners that do not set their own. Only in spec files, like `hosts`.
     #[serde(default)]
     pub redirect_https: RedirectHttps,
+    /// Header changes that apply to all requests to targets. A route's own changes are applied after these.
+    #[serde(default)]
+    pub request_headers: HeaderEdits,
     /// Header changes that apply to all responses.
     #[serde(default)]
     pub response_headers: ResponseHeaders,
     /// Access control for the app, by client address and request credentials.
     #[serde(default)]
     pub access: Access,
+    /// CORS policy; `None` = off, and the targets' own CORS headers pass unchanged.
+    #[serde(default)]
+    pub cors: Option<Cors>,
     /// Compression of responses; `None` = off.
     #[serde(default)]
     pub compression: Option<Compression>,

@@ -5,6 +5,7 @@ mod access;
 mod address;
 mod balance;
 mod check;
+mod cors;
 pub(crate) mod error_page;
 mod filter;
 mod findings;
@@ -22,9 +23,10 @@ use std::{collections::BTreeSet, time::Duration};
 
 use self::findings::Findings;
 pub use self::placeholder::unknown_placeholders;
+pub(crate) use self::route::compile_pattern;
 use crate::{
-    AppName, AppSpec, Autoscale, Compression, Limits, Listen, Placement, Protocol, RedirectHttps, Replicas,
-    Resolve, Target, TcpKeepalive, Timeouts, UpstreamOptions,
+    AppName, AppSpec, Autoscale, Compression, Limits, Listen, Placement, PoolSettings, Protocol,
+    RedirectHttps, Replicas, Resolve, Target, TcpKeepalive, Timeouts, UpstreamOptions,
     diagnostic::{CONTRADICTION, DUPLICATE, MISSING, OUT_OF_RANGE, TOO_LARGE, WRONG_VALUE},
     secret,
     units::{format_duration, format_size},
@@ -87,20 +89,23 @@ pub fn validate(spec: &AppSpec) -> Vec<Violation> {
         hosts: _,
         tls,
         redirect_https: _,
+        request_headers: _,
         response_headers: _,
+        cors,
         // `validate_pools` checks both.
         targets: _,
         pool: _,
-        resolve,
-        balance,
+        // `validate_pool_settings` checks these six.
+        resolve: _,
+        balance: _,
         check: _,
+        outlier: _,
+        breaker: _,
+        upstream: _,
         probe: _,
-        outlier,
-        breaker,
         retry,
         timeouts,
         limits,
-        upstream,
         route: _,
         raw_paths,
         access: _,
@@ -123,17 +128,15 @@ pub fn validate(spec: &AppSpec) -> Vec<Violation> {
     }
     let has_http = listen.iter().any(|listen| listen.protocol == Protocol::Http);
     let target_count = validate_pools(spec, &mut findings);
-    balance::validate(balance, &mut findings);
-    validate_resolve(resolve, &mut findings);
-    check::validate(spec, &mut findings);
+    validate_pool_settings(spec, &spec.default_pool(), &mut findings);
+    for (pool, (name, own)) in spec.pools().zip(&spec.pool) {
+        let prefix = if own.has_overrides() { format!("pool.{name}.") } else { String::new() };
+        findings.nested(&prefix, |findings| validate_pool_settings(spec, &pool, findings));
+    }
     probe::validate(spec, &mut findings);
-    resilience::outlier(outlier, &mut findings);
-    resilience::breaker(breaker.as_ref(), &mut findings);
     resilience::retry(retry, timeouts, &mut findings);
     validate_timeouts(timeouts, &mut findings);
     validate_limits(limits, &mut findings);
-    validate_upstream_options(upstream, &mut findings);
-    upstream::validate(spec, &mut findings);
     udp::validate(spec, &mut findings);
     route::validate(spec, &mut findings);
     placeholder::validate(spec, &mut findings);
@@ -143,6 +146,16 @@ pub fn validate(spec: &AppSpec) -> Vec<Violation> {
             CONTRADICTION,
             "`raw_paths` applies to HTTP requests, but this app has no HTTP port",
         );
+    }
+    if let Some(cors) = cors {
+        cors::validate(cors, &mut findings);
+        if !has_http && !listen.is_empty() {
+            findings.add(
+                "cors",
+                CONTRADICTION,
+                "CORS applies to HTTP requests, but this app has no HTTP port",
+            );
+        }
     }
     if let Some(compression) = compression {
         validate_compression(compression, &mut findings);
@@ -208,6 +221,17 @@ fn validate_pools(spec: &AppSpec, findings: &mut Findings) -> usize {
         findings.add("targets", TOO_LARGE, message);
     }
     count
+}
+
+fn validate_pool_settings(spec: &AppSpec, pool: &PoolSettings<'_>, findings: &mut Findings) {
+    balance::validate(pool.balance, findings);
+    validate_resolve(pool.resolve, findings);
+    check::validate(spec, pool.check, findings);
+    resilience::outlier(pool.outlier, findings);
+    resilience::breaker(pool.breaker, findings);
+    validate_upstream_options(&pool.upstream, findings);
+    upstream::validate(&spec.listen, pool, findings);
+    udp::validate_upstream(&spec.listen, &pool.upstream, findings);
 }
 
 fn validate_layers(layers: &[String], findings: &mut Findings) {
@@ -328,7 +352,7 @@ fn validate_limits(limits: &Limits, findings: &mut Findings) {
         findings.add("limits.max_request_line", OUT_OF_RANGE, message);
     }
     resilience::concurrency_limits(*pending_timeout, *target_soft, *target_hard, findings);
-    resilience::rate_limit(rate.as_ref(), findings);
+    rate.iter().for_each(|rate| resilience::rate_limit("limits.rate", rate, findings));
     let (min, max) = HEADER_BYTES;
     if !(min..=max).contains(max_header_size) {
         let message = format!(
@@ -342,8 +366,16 @@ fn validate_limits(limits: &Limits, findings: &mut Findings) {
 }
 
 fn validate_upstream_options(upstream: &UpstreamOptions, findings: &mut Findings) {
-    let UpstreamOptions { max_idle, warm, idle_timeout, tcp_keepalive, send_proxy: _, protocol: _, tls: _ } =
-        upstream;
+    let UpstreamOptions {
+        max_idle,
+        warm,
+        idle_timeout,
+        tcp_keepalive,
+        send_proxy: _,
+        protocol: _,
+        tls: _,
+        host: _,
+    } = upstream;
     findings.check_range("upstream.max_idle", *max_idle, 0..=65_535);
     findings.check_range("upstream.warm", *warm, 0..=MAX_WARM);
     if warm > max_idle {

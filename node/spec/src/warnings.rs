@@ -1,32 +1,45 @@
 //! Warnings about settings that are valid but risky. Performs no I/O.
 
-use crate::{AppSpec, ClientAuth, Listen, Protocol, RedirectHttps, Tls, UpstreamTls};
+use crate::{Access, AppSpec, ClientAuth, Listen, Protocol, RedirectHttps, Tls, UpstreamTls};
+
+mod unreachable_routes;
 
 /// Returns a one-sentence warning for each valid but risky setting in a spec.
 pub fn warnings(spec: &AppSpec) -> Vec<String> {
-    let access = &spec.access;
-    let tls: [(&str, &str, Option<&UpstreamTls>); 3] = [
-        ("upstream.tls", "a target", spec.upstream.tls.as_ref()),
-        (
-            "access.forward.tls",
-            "the authorization service",
-            access.forward.as_ref().and_then(|service| service.tls.as_ref()),
-        ),
-        (
-            "access.ext_authz.tls",
-            "the authorization service",
-            access.ext_authz.as_ref().and_then(|service| service.tls.as_ref()),
-        ),
-    ];
-    let is_insecure =
-        |tls: Option<&UpstreamTls>| tls.is_some_and(|tls| tls.enabled && tls.insecure_accept_any_certificate);
-    tls.into_iter()
-        .filter(|(_, _, tls)| is_insecure(*tls))
+    let pools =
+        spec.pool.iter().map(|(name, pool)| (format!("pool.{name}.upstream.tls"), &pool.upstream.tls));
+    let targets = [("upstream.tls".to_owned(), &spec.upstream.tls)].into_iter().chain(pools);
+    let services = spec.access_tables().flat_map(|(path, access)| {
+        let forward = access.forward.as_ref().map(|service| (format!("{path}.forward.tls"), &service.tls));
+        forward
+            .into_iter()
+            .chain(access.ext_authz.as_ref().map(|service| (format!("{path}.ext_authz.tls"), &service.tls)))
+    });
+    let is_insecure = |tls: &UpstreamTls| tls.enabled && tls.insecure_accept_any_certificate;
+    targets
+        .map(|(path, tls)| (path, "a target", tls))
+        .chain(services.map(|(path, tls)| (path, "the authorization service", tls)))
+        .filter(|(_, _, tls)| tls.as_ref().is_some_and(is_insecure))
         .map(|(path, peer, _)| {
             format!("`{path}` accepts any certificate: an on-path attacker can impersonate {peer} and read all traffic")
         })
+        .chain(exempt_routes(spec))
+        .chain(unreachable_routes::warnings(&spec.route))
         .chain(unauthenticated_ports(spec))
         .collect()
+}
+
+/// Warns about the routes to which the app's `access` does not apply.
+fn exempt_routes(spec: &AppSpec) -> impl Iterator<Item = String> {
+    let routes = spec.route.iter().enumerate();
+    routes.filter(|(_, route)| !route.access.inherit && spec.access != Access::default()).map(
+        |(index, route)| {
+            format!(
+                "route `{}` has `inherit = false`: the app's `access` does not protect it",
+                route.label(index)
+            )
+        },
+    )
 }
 
 /// Warns about the plaintext ports of an app that requires client certificates on another port.

@@ -267,6 +267,7 @@ fn plain_upstream() -> impl Strategy<Value = UpstreamOptions> {
             send_proxy,
             protocol: UpstreamProtocol::Auto,
             tls: None,
+            host: Default::default(),
         },
     )
 }
@@ -285,7 +286,17 @@ fn routes() -> impl Strategy<Value = Vec<Route>> {
     let matches =
         (texts(), paths, texts(), conditions).prop_map(|(host, paths, methods, (headers, query, expr))| {
             let (path, path_prefix, path_regex) = paths;
-            Match { host, path, path_prefix, path_regex, methods, headers, query, expr }
+            Match {
+                host,
+                path,
+                path_prefix,
+                path_regex,
+                methods,
+                headers,
+                query,
+                expr,
+                other_path_prefixes: Vec::new(),
+            }
         });
     let respond = (any::<u16>(), map(), text());
     let respond = respond.prop_map(|(status, headers, body)| Respond { status, headers, body });
@@ -338,6 +349,7 @@ fn routes() -> impl Strategy<Value = Vec<Route>> {
             rewrite,
             request_headers,
             response_headers,
+            ..Route::default()
         },
     );
     collection::vec(one.boxed(), 0..3)
@@ -447,6 +459,8 @@ fn access() -> impl Strategy<Value = Access> {
         refresh: times[1],
         refresh_floor: times[2],
         timeout: times[3],
+        cookie: None,
+        require: Default::default(),
     });
     let tls = || option::of(Just(UpstreamTls { ca: Some("a".to_owned()), ..UpstreamTls::default() }));
     let forward = (targets(), text(), texts(), duration(), tls());
@@ -469,6 +483,8 @@ fn access() -> impl Strategy<Value = Access> {
             forward,
             ext_authz,
             signer,
+            api_key: None,
+            inherit: true,
         },
     )
 }
@@ -577,7 +593,11 @@ fn filters() -> impl Strategy<Value = Vec<Filter>> {
 
 fn spec() -> impl Strategy<Value = AppSpec> {
     let metadata = ("[a-z][a-z0-9-]{0,20}[a-z0-9]", text(), map());
-    let pools = collection::btree_map(text(), targets().prop_map(|targets| Pool { targets }), 0..3);
+    let pools = collection::btree_map(
+        text(),
+        targets().prop_map(|targets| Pool { targets, ..Default::default() }),
+        0..3,
+    );
     let compression = option::of(prop_oneof![
         Just(Compression::default()),
         (any::<u32>(), any::<u64>(), texts()).prop_map(|(level, min_size, types)| Compression {
@@ -647,6 +667,8 @@ fn spec() -> impl Strategy<Value = AppSpec> {
             upstream: UpstreamOptions::default(),
             placement: Placement::default(),
             rollout: Rollout::default(),
+            cors: None,
+            request_headers: Default::default(),
         };
         let Some((
             resolve,

@@ -65,26 +65,27 @@ fn source(name: &str) -> String {
 
 /// Returns the extensions that a node needs to serve an app, excluding the built-in ones. Performs no I/O.
 pub(crate) fn required_by(spec: &AppSpec) -> Vec<String> {
-    let custom_strategy = match &spec.balance.policy {
-        Policy::Custom(name) => Some(strategy(name)),
-        Policy::P2c
-        | Policy::PeakEwma
-        | Policy::LeastConn
-        | Policy::Random
-        | Policy::RoundRobin
-        | Policy::Maglev
-        | Policy::RingHash
-        | Policy::Rendezvous => None,
-    };
+    let own_balances = spec.pool.values().filter_map(|pool| pool.balance.as_ref());
+    let custom_strategies =
+        [&spec.balance].into_iter().chain(own_balances).filter_map(|balance| match &balance.policy {
+            Policy::Custom(name) => Some(strategy(name)),
+            Policy::P2c
+            | Policy::PeakEwma
+            | Policy::LeastConn
+            | Policy::Random
+            | Policy::RoundRobin
+            | Policy::Maglev
+            | Policy::RingHash
+            | Policy::Rendezvous => None,
+        });
     let layers = spec.layers.iter().map(|name| layer(name));
     let targets = spec.targets.iter().chain(spec.pool.values().flat_map(|pool| &pool.targets));
     let mut sources: Vec<String> =
         targets.filter_map(Target::source).filter(|name| *name != DOCKER).map(source).collect();
     sources.dedup();
-    custom_strategy
-        .into_iter()
+    custom_strategies
         .chain(layers)
-        .chain(spec.access.signer.as_deref().map(signer))
+        .chain(spec.access_tables().filter_map(|(_, access)| access.signer.as_deref()).map(signer))
         .chain(sources)
         .collect()
 }

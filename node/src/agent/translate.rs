@@ -68,10 +68,7 @@ pub(crate) fn translate(
     settings: &NodeSettings,
 ) -> proxy::AppConfig {
     let mut pools: BTreeMap<String, proxy::PoolConfig> =
-        app.pool.iter().map(|(name, named)| (name.clone(), pool(app, &named.targets, settings))).collect();
-    if !app.targets.is_empty() {
-        pools.insert(DEFAULT_POOL.to_owned(), pool(app, &app.targets, settings));
-    }
+        app.pools().map(|own| (own.name.to_owned(), pool(app, &own, settings))).collect();
     pools.extend(access::pools(app, settings));
     proxy::AppConfig {
         app: Arc::from(app.name.as_str()),
@@ -108,18 +105,24 @@ pub(crate) fn translate(
         },
         raw_paths: app.raw_paths,
         layers: app.layers.clone(),
-        compression: app.compression.as_ref().map(|compression| proxy::CompressionConfig {
-            level: compression.level,
-            codings: compression.codings.clone(),
-            bytes_min: compression.min_size,
-            types: compression.types.clone(),
-        }),
+        cors: app.cors.clone(),
+        compression: app.compression.as_ref().map(compression),
         error_pages: app.error_page.iter().map(error_page).collect(),
         filters: app.filter.iter().map(|filter| self::filter(filter, code)).collect(),
         log: app.log.as_ref().map(|log| log::translate(log, settings)),
         trace: app.trace.clone(),
         metrics: app.metrics.detail,
-        access: access::access(&app.access, settings),
+        access: access::access(&app.access, settings, None),
+    }
+}
+
+fn compression(compression: &spec::Compression) -> proxy::CompressionConfig {
+    let spec::Compression { level, codings, min_size, types } = compression;
+    proxy::CompressionConfig {
+        level: *level,
+        codings: codings.clone(),
+        bytes_min: *min_size,
+        types: types.clone(),
     }
 }
 
@@ -259,25 +262,33 @@ fn path(name: &str, settings: &NodeSettings) -> PathBuf {
     name.strip_prefix(PREFIX).map_or_else(|| name.into(), |secret| settings.secrets.join(secret))
 }
 
-fn pool(app: &spec::AppSpec, targets: &[spec::Target], settings: &NodeSettings) -> proxy::PoolConfig {
+/// Replaces a header value `secret:NAME` with the path of that secret.
+fn resolve_secret(value: &mut String, settings: &NodeSettings) {
+    if let Some(name) = value.strip_prefix(PREFIX) {
+        // Not `join`, which would drop the directory for a name that starts with `/`.
+        *value = format!("{}/{name}", settings.secrets.display());
+    }
+}
+
+fn pool(app: &spec::AppSpec, pool: &spec::PoolSettings<'_>, settings: &NodeSettings) -> proxy::PoolConfig {
     proxy::PoolConfig {
-        targets: targets.to_vec(),
-        resolve: app.resolve.clone(),
-        balance: balance(&app.balance),
-        outlier: app.outlier.clone(),
-        breaker: app.breaker.clone(),
-        check: check(app),
-        max_idle: size(app.upstream.max_idle.into()),
-        warm: size(app.upstream.warm.into()),
-        idle_timeout: app.upstream.idle_timeout,
-        tcp_keepalive: app.upstream.tcp_keepalive.clone(),
-        send_proxy: match app.upstream.send_proxy {
+        targets: pool.targets.to_vec(),
+        resolve: pool.resolve.clone(),
+        balance: balance(pool.balance),
+        outlier: pool.outlier.clone(),
+        breaker: pool.breaker.cloned(),
+        check: check(app, pool, settings),
+        max_idle: size(pool.upstream.max_idle.into()),
+        warm: size(pool.upstream.warm.into()),
+        idle_timeout: pool.upstream.idle_timeout,
+        tcp_keepalive: pool.upstream.tcp_keepalive.clone(),
+        send_proxy: match pool.upstream.send_proxy {
             spec::SendProxy::Off => None,
             spec::SendProxy::V1 => Some(proxy::ProxyVersion::V1),
             spec::SendProxy::V2 => Some(proxy::ProxyVersion::V2),
         },
-        protocol: app.upstream.protocol,
-        tls: app.upstream.tls.as_ref().and_then(|tls| {
+        protocol: pool.upstream.protocol,
+        tls: pool.upstream.tls.as_ref().and_then(|tls| {
             let internal_identity = tls.internal.then(|| proxy::CertificateSource::ByHost {
                 store: settings.store.clone(),
                 request: Request::Internal,
@@ -286,8 +297,9 @@ fn pool(app: &spec::AppSpec, targets: &[spec::Target], settings: &NodeSettings) 
             let tls = upstream_tls(tls, settings)?;
             Some(proxy::UpstreamTls { identity: tls.identity.or(internal_identity), ..tls })
         }),
-        accepts_any_certificate: accepts_any(app.upstream.tls.as_ref()),
-        closes_sessions: app.check.close_sessions,
+        accepts_any_certificate: accepts_any(pool.upstream.tls.as_ref()),
+        closes_sessions: pool.check.close_sessions,
+        host: pool.host_header().map(str::to_owned),
     }
 }
 
@@ -348,8 +360,10 @@ fn retry(retry: &spec::Retry) -> proxy::RetryConfig {
     }
 }
 
-fn check(app: &spec::AppSpec) -> proxy::CheckConfig {
-    let check = &app.check;
+fn check(app: &spec::AppSpec, pool: &spec::PoolSettings<'_>, settings: &NodeSettings) -> proxy::CheckConfig {
+    let check = pool.check;
+    let mut headers: Vec<_> = check.headers.clone().into_iter().collect();
+    headers.iter_mut().for_each(|(_, value)| resolve_secret(value, settings));
     let udp = || proxy::CheckKind::Udp { send: check.send.clone(), expect: check.body.clone() };
     proxy::CheckConfig {
         kind: match check.kind {
@@ -360,7 +374,7 @@ fn check(app: &spec::AppSpec) -> proxy::CheckConfig {
             spec::CheckKind::Grpc => proxy::CheckKind::Grpc { service: check.service.clone() },
             spec::CheckKind::Http => proxy::CheckKind::Http {
                 path: check.path.clone(),
-                host: check.host.clone(),
+                host: check.host.as_deref().or(pool.host_header()).map(str::to_owned),
                 expect: check.expect.clone(),
             },
         },
@@ -369,6 +383,8 @@ fn check(app: &spec::AppSpec) -> proxy::CheckConfig {
         timeout: check.timeout,
         rise: check.rise,
         fall: check.fall,
+        headers,
+        body: if check.kind == spec::CheckKind::Http { check.body.clone() } else { String::new() },
     }
 }
 

@@ -41,7 +41,8 @@ pub(crate) fn host_groups(spec: &AppSpec) -> impl Iterator<Item = (Vec<String>, 
         .listen
         .iter()
         .filter_map(|listen| origin_of(listen).map(|origin| (hosts_of(listen).collect(), origin)));
-    let has_identity = spec.upstream.tls.as_ref().is_some_and(|tls| tls.enabled && tls.internal);
+    let has_identity =
+        spec.pools().filter_map(|pool| pool.upstream.tls).any(|tls| tls.enabled && tls.internal);
     listeners.chain(has_identity.then(|| (vec![client_identity(&spec.name)], Origin::Internal)))
 }
 

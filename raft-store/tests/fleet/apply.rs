@@ -1197,7 +1197,10 @@ fn draining_the_last_target_of_a_pool_is_detected() {
     let mut spec = (*app.spec).clone();
     let target = |address: &str| flotilla_spec::Target::new(address, 100);
     spec.targets = vec![target("a:1"), target("b:1")];
-    spec.pool.insert("blue".to_owned(), flotilla_spec::Pool { targets: vec![target("a:1")] });
+    spec.pool.insert(
+        "blue".to_owned(),
+        flotilla_spec::Pool { targets: vec![target("a:1")], ..Default::default() },
+    );
     app.spec = std::sync::Arc::new(spec);
     let emptied = |app: &App, target: &str, down: &str| {
         pools_emptied(app, target, |other| other != down).into_iter().map(str::to_owned).collect::<Vec<_>>()

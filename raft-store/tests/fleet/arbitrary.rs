@@ -45,6 +45,8 @@ pub(crate) fn spec(app: &AppName, ports: &[u16]) -> AppSpec {
         layers: Vec::new(),
         placement: Default::default(),
         rollout: Default::default(),
+        cors: None,
+        request_headers: Default::default(),
     }
 }
 

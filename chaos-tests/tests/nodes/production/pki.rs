@@ -122,7 +122,7 @@ impl Pki {
 
     /// A JWT for the app `api`.
     pub(super) fn token(&self) -> String {
-        let claims = json!({ "iss": "https://id.internal", "aud": "api", "exp": u32::MAX });
+        let claims = json!({ "iss": "https://id.internal", "aud": "api", "sub": "ann", "exp": u32::MAX });
         let key = EncodingKey::from_ec_der(self.token_key.serialized_der());
         jsonwebtoken::encode(&Header::new(Algorithm::ES256), &claims, &key).unwrap()
     }

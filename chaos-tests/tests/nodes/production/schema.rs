@@ -24,6 +24,9 @@ fn collect_tables(path: &str, value: &Value, tables: &mut BTreeSet<String>) {
     match value {
         Value::Table(table) if !table.is_empty() => {
             tables.insert(without_pool_name(path));
+            // A route's `access` has the tables of the app's.
+            tables
+                .extend(path.strip_prefix("app.route.access.").map(|method| format!("app.access.{method}")));
             table.iter().for_each(|(key, value)| collect_tables(&format!("{path}.{key}"), value, tables));
         }
         Value::Array(items) => items.iter().for_each(|item| collect_tables(path, item, tables)),

@@ -130,6 +130,14 @@ pub(super) fn edit(file: &str, from: &str, to: &str) {
     fs::write(path, text.replace(from, to)).unwrap();
 }
 
+/// The line of `apps/api.toml` after which it uses settings that version 0.2 does not have.
+pub(super) const API_POLICIES: &str = "# Apply the rest only after all nodes run 0.3.";
+
+/// Whether the working copy of `apps/api.toml` has its part after [`API_POLICIES`].
+pub(super) fn has_api_policies() -> bool {
+    fs::read_to_string(Path::new(WORK).join("apps/api.toml")).unwrap().contains(API_POLICIES)
+}
+
 fn released() -> Option<PathBuf> {
     let program = PathBuf::from(env::var_os("FLOTILLA_RELEASED")?);
     let version = Command::new(&program).arg("--version").output().unwrap().stdout;

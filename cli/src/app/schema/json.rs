@@ -72,6 +72,11 @@ fn subtables(parent: &str, tables: &[Table<'_>]) -> Map<String, Value> {
             // Draft 7 ignores a description next to `$ref`.
             (false, None) => json!({ "allOf": [target] }),
         };
+        if table.comment.ends_with("false = off") {
+            schema = json!({ "anyOf": [schema, { "const": false }] });
+        } else if table.comment.contains("one table or a list") {
+            schema = json!({ "anyOf": [schema, { "type": "array", "items": schema }] });
+        }
         schema["description"] = table.comment.into();
         properties.insert(name.to_owned(), schema);
     }
@@ -86,6 +91,7 @@ fn property(field: &Field<'_>) -> Value {
         ("expect" | "status", Value::Array(_)) => {
             json!({ "type": "array", "items": { "type": ["integer", "string"] } })
         }
+        ("path_prefix", _) => json!({ "type": ["string", "array"], "items": { "type": "string" } }),
         ("certificate", _) => json!({ "type": ["string", "object", "array"] }),
         (_, Value::Array(items)) => json!({ "type": "array", "items": value_schema(items, &alternatives) }),
         (_, value) => value_schema(std::slice::from_ref(value), &alternatives),

@@ -13,7 +13,7 @@ pub struct AccessConfig {
     pub allow: Vec<IpNet>,
     /// Client networks that are denied, even if `allow` lists them.
     pub deny: Vec<IpNet>,
-    /// HTTP Basic authentication. A request must pass each of `basic`, `jwt`, `forward` and `grpc` that is set.
+    /// HTTP Basic authentication. A request must pass every method that is set.
     pub basic: Option<BasicConfig>,
     /// JWT authentication of HTTP requests.
     pub jwt: Option<JwtConfig>,
@@ -23,6 +23,30 @@ pub struct AccessConfig {
     pub grpc: Option<GrpcAuthConfig>,
     /// Name of one of the [`crate::Signers`], which adds headers to requests before they are forwarded.
     pub signer: Option<String>,
+    /// Authentication by a static key in a request header.
+    pub api_key: Option<ApiKeyConfig>,
+}
+
+impl AccessConfig {
+    /// Whether anything is set besides the rules for client addresses.
+    pub(crate) fn has_auth(&self) -> bool {
+        let AccessConfig { allow: _, deny: _, basic, jwt, forward, grpc, signer, api_key } = self;
+        basic.is_some()
+            || jwt.is_some()
+            || forward.is_some()
+            || grpc.is_some()
+            || signer.is_some()
+            || api_key.is_some()
+    }
+}
+
+/// Authentication by a static key in a request header.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ApiKeyConfig {
+    /// File with one accepted key per line. It is reloaded when it changes.
+    pub file: PathBuf,
+    /// Name of the header that carries the key, in lower case. In `authorization` the key follows `Bearer`.
+    pub header: String,
 }
 
 /// HTTP Basic authentication with user names and passwords (RFC 7617).
@@ -86,6 +110,10 @@ pub struct JwtConfig {
     pub refresh_floor: Duration,
     /// How long a request may wait for the JWKS to be fetched.
     pub timeout: Duration,
+    /// Name of a cookie that may carry the token instead of the header.
+    pub cookie: Option<String>,
+    /// Claims that a token must have, each with the values of which one is required. Dots select nested claims.
+    pub require: BTreeMap<String, Vec<String>>,
 }
 
 impl Default for JwtConfig {
@@ -100,6 +128,8 @@ impl Default for JwtConfig {
             leeway: Duration::from_secs(30),
             refresh: Duration::from_secs(300),
             refresh_floor: Duration::from_secs(10),
+            cookie: None,
+            require: BTreeMap::new(),
             timeout: Duration::from_secs(2),
         }
     }

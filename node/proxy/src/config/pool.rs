@@ -38,6 +38,8 @@ pub struct PoolConfig {
     pub accepts_any_certificate: bool,
     /// Whether TCP sessions are closed when health checks mark their endpoint down.
     pub closes_sessions: bool,
+    /// The `Host` header of requests to the pool; `None` = that of the client.
+    pub host: Option<String>,
 }
 
 impl PoolConfig {
@@ -66,6 +68,7 @@ impl Default for PoolConfig {
             tls: None,
             accepts_any_certificate: false,
             closes_sessions: false,
+            host: None,
         }
     }
 }
@@ -124,6 +127,10 @@ pub struct CheckConfig {
     pub rise: u32,
     /// Number of consecutive checks that must fail before an endpoint is marked down.
     pub fall: u32,
+    /// Additional request headers of an HTTP check, as name and value.
+    pub headers: Vec<(String, String)>,
+    /// Text that the first 64 KiB of the response body of an HTTP check must contain; empty = the body is not read.
+    pub body: String,
 }
 
 /// The default health check opens a TCP connection every 5 s.
@@ -136,6 +143,8 @@ impl Default for CheckConfig {
             timeout: Duration::from_secs(2),
             rise: 2,
             fall: 3,
+            headers: Vec::new(),
+            body: String::new(),
         }
     }
 }

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use super::HashOn;
+use super::{
+    AccessConfig, CompressionConfig, CorsConfig, HashOn, Override, RateConfig, RetryConfig, Timeouts,
+};
 
 pub use flotilla_spec::ValueMatch as StringMatch;
 
@@ -16,6 +18,8 @@ pub struct RouteConfig {
     pub hosts: Vec<String>,
     /// Condition on the path; `None`: any path.
     pub path: Option<PathMatch>,
+    /// Alternatives to `path`: a request must match any one of them, or `path`.
+    pub other_paths: Vec<PathMatch>,
     /// Methods that the route matches. Empty: any method.
     pub methods: Vec<String>,
     /// Conditions on request headers, as the client sent them; names are case-insensitive. All of them must match.
@@ -41,6 +45,52 @@ pub struct RouteConfig {
     /// accepts. CONNECT needs an upstream and has no path, so this cannot be combined with `path`, a direct response or
     /// redirect, or `mirror`.
     pub connect: bool,
+    /// The app settings that the route overrides or adds to; `None` = none.
+    pub policy: Option<Box<RoutePolicy>>,
+}
+
+/// The settings of an app that a route overrides or adds to.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RoutePolicy {
+    /// Access control that applies after the app's.
+    pub access: AccessConfig,
+    /// Whether the app's access control does not apply to the route.
+    pub skips_app_access: bool,
+    /// Rate limits that apply in addition to the app's.
+    pub rates: Vec<RateConfig>,
+    /// Maximum size of a request body, in bytes; 0 = no limit. `None`: the app's limit applies.
+    pub max_body_bytes: Option<u64>,
+    /// Timeouts that replace the app's once the route is matched, except `request`: see [`RouteConfig::timeout`].
+    pub timeouts: Option<Timeouts>,
+    /// Retry policy; `None` = that of the app.
+    pub retry: Option<RetryConfig>,
+    pub cors: Override<CorsConfig>,
+    pub compression: Override<CompressionConfig>,
+    /// Whether the route's requests are left out of the access log and of traces.
+    pub skips_log: bool,
+}
+
+impl RoutePolicy {
+    /// Whether the policy decides which requests or origins are allowed, so that a client could gain by evading the route.
+    pub(crate) fn is_security_relevant(&self) -> bool {
+        let RoutePolicy {
+            access,
+            skips_app_access,
+            rates,
+            max_body_bytes,
+            timeouts: _,
+            retry: _,
+            cors,
+            compression: _,
+            skips_log,
+        } = self;
+        *access != AccessConfig::default()
+            || *skips_app_access
+            || !rates.is_empty()
+            || max_body_bytes.is_some()
+            || *cors != Override::Inherit
+            || *skips_log
+    }
 }
 
 /// Condition on the path of a request.
@@ -111,7 +161,7 @@ pub struct RedirectConfig {
     pub host: Option<String>,
     /// Port of the redirect URL. `None`: the port of the request, or the default port if `scheme` or `host` is set.
     pub port: Option<u16>,
-    /// Path that replaces the whole path of the request.
+    /// Path that replaces the whole path of the request. `$1` expands to the first group of the route's [`PathMatch::Regex`].
     pub path: Option<String>,
 }
 
@@ -123,6 +173,8 @@ pub struct RewriteConfig {
     pub add_prefix: Option<String>,
     /// Regular expression for a part of the path, and its replacement, in which `$1` is the first capture group.
     pub replace: Option<(String, String)>,
+    /// Whether the prefixes and the pool's `host` are mapped back in the `Location` and `Set-Cookie` headers of responses.
+    pub reverse: bool,
 }
 
 /// Header changes: removals are applied first, then additions. Framing and connection headers cannot be changed.
@@ -145,6 +197,7 @@ impl RouteConfig {
             name: name.to_owned(),
             hosts: hosts.into_iter().map(Into::into).collect(),
             path: None,
+            other_paths: Vec::new(),
             methods: Vec::new(),
             headers: Vec::new(),
             query: Vec::new(),
@@ -156,6 +209,7 @@ impl RouteConfig {
             response_headers: EditConfig::default(),
             mirror: None,
             connect: false,
+            policy: None,
         }
     }
 }

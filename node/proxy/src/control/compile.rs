@@ -12,21 +12,23 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use super::{PrepareError, files::preflight::preflight, port_keys};
 use crate::{
     config::{
-        AccessConfig, AppConfig, NamesPolicy, PoolConfig, Protocol, ProxyProtocol, RateKey, UpstreamProtocol,
+        AccessConfig, AppConfig, NamesPolicy, PoolConfig, Protocol, ProxyProtocol, RateKey, RoutePolicy,
+        UpstreamProtocol,
     },
     generation::{
         filters::{Filter, Filters},
         layers::Layers,
+        policy::{Policies, RouteOverrides},
         state::{Generation, UserCount},
         stats::SharedStats,
     },
     group::Membership,
     http::{
-        auth::{Auth, AuthPools, Signers},
+        auth::Signers,
         error_page,
         route::{DEFAULT_POOL, PathForm, Router, is_host_pattern},
     },
-    limit::{admission::ConnectionLimit, rate_limit::RateLimiter},
+    limit::admission::ConnectionLimit,
     net::{address::is_unix_socket, port_key::PortKey},
     port::{HostClaims, admit::AccessRules, listener_filters::ListenerFilters},
     tls::upstream::UpstreamTransport,
@@ -87,8 +89,7 @@ pub(crate) struct AppResources {
     pub(crate) connection_limit: Arc<ConnectionLimit>,
     pub(crate) membership: Arc<Membership>,
     pub(crate) concurrency_limits: Option<Arc<ConcurrencyLimits>>,
-    pub(crate) rate_limits: Option<Arc<RateLimiter>>,
-    pub(crate) auth: Option<Arc<Auth>>,
+    pub(crate) policies: Policies,
     pub(crate) access_rules: Option<Arc<AccessRules>>,
     pub(crate) listener_filters: Vec<Option<Arc<ListenerFilters>>>,
     pub(crate) weights: Arc<Weights>,
@@ -100,6 +101,8 @@ pub struct Compiled {
     /// The configuration without its routes, which are in `router`.
     pub(crate) config: AppConfig,
     pub(crate) router: Arc<Router>,
+    /// Empty if no route has a policy.
+    pub(crate) route_policies: Arc<RouteOverrides>,
     pub(crate) claims: Arc<[HostClaims]>,
     pub(crate) filters: Arc<[Arc<Filter>]>,
     pub(crate) digest: [u8; 32],
@@ -164,6 +167,9 @@ pub(crate) fn check(
         if pool.protocol == UpstreamProtocol::Http2 && has_tcp && !is_auth_pool {
             return invalid(format!("pool `{name}`: HTTP/2 requires all ports to be HTTP"));
         }
+        if let Some(host) = pool.host.as_ref().filter(|host| !flotilla_http::head::is_host(host.as_bytes())) {
+            return invalid(format!("pool `{name}`: `{host}` is not a valid `Host` header"));
+        }
         let strategy = &pool.balance.strategy;
         if strategies.get(strategy).is_none() {
             return invalid(format!("pool `{name}`: there is no balance strategy `{strategy}`"));
@@ -178,18 +184,20 @@ pub(crate) fn check(
     for page in &config.error_pages {
         error_page::validate(page).map_err(PrepareError::Invalid)?;
     }
-    let forward = config.access.forward.as_ref().map(|forward| &forward.pool);
-    let grpc = config.access.grpc.as_ref().map(|grpc| &grpc.pool);
-    for name in forward.into_iter().chain(grpc) {
-        if !config.pools.contains_key(name) {
+    for access in config.access_configs() {
+        let forward = access.forward.as_ref().map(|forward| &forward.pool);
+        let mut pools = forward.into_iter().chain(access.grpc.as_ref().map(|grpc| &grpc.pool));
+        if let Some(name) = pools.find(|name| !config.pools.contains_key(*name)) {
             return invalid(format!("access: the auth service's pool `{name}` does not exist"));
         }
+        if access.has_auth() && has_tcp {
+            return invalid("access: authentication and signing require all ports to be HTTP".to_owned());
+        }
     }
-    let AccessConfig { allow: _, deny: _, basic, jwt, forward, grpc, signer } = &config.access;
-    let has_auth =
-        basic.is_some() || jwt.is_some() || forward.is_some() || grpc.is_some() || signer.is_some();
-    if has_auth && has_tcp {
-        return invalid("access: authentication and signing require all ports to be HTTP".to_owned());
+    let has_own_access =
+        |policy: &RoutePolicy| policy.skips_app_access || policy.access != AccessConfig::default();
+    if has_tcp && config.routes.iter().filter_map(|route| route.policy.as_deref()).any(has_own_access) {
+        return invalid("access control on a route requires all ports to be HTTP".to_owned());
     }
     let (digest, bytes) = digest(&config);
     if bytes > COMPILED_BYTES_MAX {
@@ -201,9 +209,13 @@ pub(crate) fn check(
     let router = Arc::new(router(&config).map_err(PrepareError::Invalid)?);
     let filters = filters.get_or_start(&config, workers).map_err(PrepareError::Invalid)?;
     let claims = config.ports.iter().map(|port| HostClaims::of(&config, port)).collect();
+    let route_policies = match config.routes.iter().any(|route| route.policy.is_some()) {
+        true => config.routes.iter().map(|route| (route.name.clone(), route.policy.clone())).collect(),
+        false => Arc::default(),
+    };
     // Drop the routes: the router has them, and with many routes they are most of an app's memory.
     let config = AppConfig { routes: Vec::new(), ..config };
-    Ok(Compiled { config, router, claims, filters, digest })
+    Ok(Compiled { config, router, route_policies, claims, filters, digest })
 }
 
 /// Rejects settings that UDP ports do not support.
@@ -261,13 +273,12 @@ pub(crate) fn compile(
     resources: AppResources,
     compiler: &Compiler<'_>,
 ) -> Result<(Arc<Generation>, Vec<Arc<RunningPool>>), String> {
-    let Compiled { config, router, claims, filters, digest } = compiled;
+    let Compiled { config, router, route_policies, claims, filters, digest } = compiled;
     let AppResources {
         connection_limit,
         membership,
         concurrency_limits,
-        rate_limits,
-        auth,
+        policies,
         access_rules,
         listener_filters,
         weights,
@@ -314,9 +325,8 @@ pub(crate) fn compile(
         connection_limit,
         membership,
         concurrency_limits,
-        rate_limits,
-        auth,
-        auth_pools: AuthPools::resolve(&config.access, config.pools.keys()),
+        policies,
+        route_policies: Arc::clone(route_policies),
         verifies_client_certificates: config
             .ports
             .iter()
@@ -390,6 +400,13 @@ impl Generation {
         let pools = self.pools.iter().map(|pool| (pool.name.to_string(), PoolConfig::clone(&pool.config)));
         let config = AppConfig { pools: pools.collect(), ..self.config.clone() };
         let (router, claims) = (Arc::clone(&self.router), Arc::clone(&self.host_claims));
-        Compiled { config, router, claims, filters: Arc::clone(&self.filters), digest: self.digest }
+        Compiled {
+            config,
+            router,
+            route_policies: Arc::clone(&self.route_policies),
+            claims,
+            filters: Arc::clone(&self.filters),
+            digest: self.digest,
+        }
     }
 }

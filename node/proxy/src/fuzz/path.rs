@@ -62,7 +62,8 @@ pub fn http_path(data: &[u8]) {
 
     let (strip_prefix, add_prefix) = (Some("/v1".to_owned()), Some("/app".to_owned()));
     let rewrite =
-        Rewrite::compile(&RewriteConfig { strip_prefix, add_prefix, replace: None }).expect("valid");
+        Rewrite::compile(&RewriteConfig { strip_prefix, add_prefix, replace: None, reverse: false })
+            .expect("valid");
     head.set_path_before_query(&normalized);
     let mut original =
         (*forwarded != normalized).then(|| Box::new(OriginalPath { sent: sent.clone(), normalized }));

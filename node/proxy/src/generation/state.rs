@@ -23,17 +23,12 @@ use crate::{
     generation::{
         filters::Filter,
         layers::Next,
+        policy::{Policies, RouteOverrides},
         stats::{LocalStats, SharedStats},
     },
     group::Membership,
-    http::{
-        auth::{Auth, AuthPools},
-        direct_response::Redirect,
-        filter::LocalFilter,
-        headers::ClientInfo,
-        route::Router,
-    },
-    limit::{admission::ConnectionLimit, rate_limit::RateLimiter},
+    http::{direct_response::Redirect, filter::LocalFilter, headers::ClientInfo, route::Router},
+    limit::admission::ConnectionLimit,
     metrics::{AppMetrics, AuthMetrics, PortMetrics, TlsMetrics, UdpMetrics},
     port::{HostClaims, ListenerState, admit::AccessRules, listener_filters::ListenerFilters},
     tls::Tls,
@@ -69,13 +64,11 @@ pub(crate) struct Generation {
     pub(crate) access_rules: Option<Arc<AccessRules>>,
     /// Limits on concurrent requests and sessions, if any are configured.
     pub(crate) concurrency_limits: Option<Arc<ConcurrencyLimits>>,
-    /// Authentication that requests must pass in addition to the address rules; `None` = none.
-    pub(crate) auth: Option<Arc<Auth>>,
-    pub(crate) auth_pools: AuthPools,
+    pub(crate) policies: Policies,
+    /// The settings from which the policies of the routes were compiled.
+    pub(crate) route_policies: Arc<RouteOverrides>,
     /// Whether any port has a CA for client certificates.
     pub(crate) verifies_client_certificates: bool,
-    /// Rate limits of clients, if there are any.
-    pub(crate) rate_limits: Option<Arc<RateLimiter>>,
     /// The listener filters of each port (PROXY header, TLS), in the order of `config.ports`.
     pub(crate) listener_filters: Vec<Option<Arc<ListenerFilters>>>,
     /// The host names that the app claims on each port, in the order of `config.ports`.
@@ -191,9 +184,9 @@ impl LocalGeneration {
             pools,
             metrics: worker.apps.metrics(worker, &generation.config.app),
             auth_metrics: generation
-                .auth
-                .as_ref()
-                .map(|_| worker.registry.add(AuthMetrics::new(&generation.config.app))),
+                .policies
+                .has_auth()
+                .then(|| worker.registry.add(AuthMetrics::new(&generation.config.app))),
             users: Rc::new(LocalUserCount::new(generation, worker.index)),
             retries: retry::RetryBudget::default(),
             layers: Some(&generation.config.layers).filter(|layers| !layers.is_empty()).map(|layers| {

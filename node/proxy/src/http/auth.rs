@@ -1,4 +1,4 @@
-//! Request authentication and authorization: Basic auth, JWT, forward auth and `ext_authz`, as well as request signing.
+//! Request authentication and authorization: Basic auth, API keys, JWT, forward auth and `ext_authz`, as well as request signing.
 //!
 //! All checks fail closed: if a client cannot be verified in time, it receives a 503, and no part of its request is
 //! forwarded. An app without auth pays one comparison per request.
@@ -28,7 +28,9 @@ use crate::{
     runtime::clock::{Expiry, millis},
 };
 
+mod api_key;
 mod basic;
+mod claims;
 mod ext_authz;
 mod forward;
 mod header_mutation;
@@ -40,22 +42,26 @@ mod subrequest;
 
 pub use sign::{Sign, Signers, UnsignedRequest};
 
+pub(crate) use api_key::validate_api_keys;
 pub(crate) use basic::validate_passwords;
 pub(crate) use jwks::validate_key_set;
 
+pub(super) use claims::Claims;
 pub(super) use header_mutation::HeaderMutations;
 pub(super) use subrequest::is_forwardable_header;
 
+use api_key::ApiKeyAuth;
 use basic::{BasicAuth, BasicAuthError};
 use forward::ForwardAuth;
 use jwks::{JwksCache, JwksSource};
 use jwt::JwtError;
 
-/// The auth providers of an app. Generations with the same settings share them, including their caches.
+/// The auth providers of an app or a route. Generations with the same settings share them, including their caches.
 pub(crate) struct Auth {
     app: Arc<str>,
     config: AccessConfig,
     basic: Option<BasicAuth>,
+    api_key: Option<ApiKeyAuth>,
     jwt: Option<JwtAuth>,
     forward: Option<ForwardAuth>,
     signer: Option<Arc<dyn Sign>>,
@@ -106,15 +112,15 @@ impl Auth {
         previous: Option<&Arc<Auth>>,
         context: &AuthContext<'_>,
     ) -> Result<Option<Arc<Auth>>, String> {
-        let AccessConfig { allow: _, deny: _, basic, jwt, forward, grpc, signer } = config;
-        if basic.is_none() && jwt.is_none() && forward.is_none() && grpc.is_none() && signer.is_none() {
+        if !config.has_auth() {
             return Ok(None);
         }
-        let config = AccessConfig { allow: Vec::new(), deny: Vec::new(), ..config.clone() };
-        if let Some(previous) = previous.filter(|previous| previous.config == config) {
+        let AccessConfig { allow: _, deny: _, basic, jwt, forward, grpc: _, signer, api_key } = config;
+        if let Some(previous) = previous.filter(|previous| previous.has_config(config)) {
             // A file may have changed since. Reload it now, so that no generation is prepared that would fail to load
             // after a restart.
             previous.basic.as_ref().map_or(Ok(()), BasicAuth::reload)?;
+            previous.api_key.as_ref().map_or(Ok(()), ApiKeyAuth::reload)?;
             let keys = previous.jwt.as_ref().map(|jwt_auth| &jwt_auth.keys);
             keys.map_or(Ok(()), |keys| keys.reload(context.app))
                 .map_err(|error| format!("access: {error}"))?;
@@ -135,23 +141,39 @@ impl Auth {
         Ok(Some(Arc::new(Auth {
             app: Arc::clone(context.app),
             basic: basic.as_ref().map(BasicAuth::compile).transpose()?,
+            api_key: api_key.as_ref().map(ApiKeyAuth::compile).transpose()?,
             jwt: jwt.as_ref().map(|jwt| JwtAuth::start(jwt, context)).transpose()?,
             forward: forward.clone().map(|config| ForwardAuth { config }),
             signer,
-            config,
+            config: without_address_rules(config),
         })))
+    }
+
+    /// Whether these providers were built from equal settings.
+    pub(crate) fn has_config(&self, config: &AccessConfig) -> bool {
+        self.config == without_address_rules(config)
+    }
+
+    /// Whether an external service authorizes requests.
+    pub(super) fn calls_service(&self) -> bool {
+        self.forward.is_some() || self.config.grpc.is_some()
     }
 
     /// Whether there are files that [`Auth::refresh`] has to poll for changes.
     pub(crate) fn has_files(&self) -> bool {
         let keys = self.jwt.as_ref().map(|jwt_auth| &jwt_auth.keys);
-        self.basic.as_ref().is_some_and(BasicAuth::has_file) || keys.is_some_and(|keys| keys.has_file())
+        self.api_key.is_some()
+            || self.basic.as_ref().is_some_and(BasicAuth::has_file)
+            || keys.is_some_and(|keys| keys.has_file())
     }
 
     /// Reloads files that have changed. If a file is invalid, its last valid content stays in use.
     pub(crate) fn refresh(&self) {
         if let Some(basic) = &self.basic {
             basic.refresh(&self.app);
+        }
+        if let Some(api_key) = &self.api_key {
+            api_key.refresh(&self.app);
         }
         if let Some(jwt_auth) = &self.jwt {
             jwt_auth.keys.refresh(&self.app);
@@ -164,6 +186,7 @@ impl Auth {
         connection: &mut Connection<C>,
         worker_config: &WorkerConfig,
         bufs: &mut RequestBuffers,
+        pools: AuthPools,
     ) -> Result<(), ProxyError> {
         let Some(metrics) = &worker_config.local.auth_metrics else { return Ok(()) };
         if let Some(basic) = &self.basic {
@@ -182,15 +205,19 @@ impl Auth {
                 }
             }
         }
-        if let Some(jwt_auth) = &self.jwt {
-            let name = jwt_auth.config.header.as_bytes();
-            if bufs.request.is_repeated(name) {
-                return Err(ProxyError::BadRequest(BadRequest::RepeatedCredentials));
+        if let Some(api_key) = &self.api_key {
+            let name = &api_key.config.header;
+            if !bearer_token(&mut bufs.request, name)?.is_some_and(|key| api_key.accepts(&key)) {
+                metrics.api_key_denied.inc();
+                // RFC 9110 §15.5.2: a 401 needs a challenge, although API keys have no registered scheme.
+                let scheme = if name == "authorization" { "Bearer" } else { "ApiKey" };
+                return Err(unauthorized(&format!("WWW-Authenticate: {scheme}\r\n")));
             }
-            bufs.request.protect(name);
-            jwt_auth.authenticate(connection, &bufs.request, metrics).await?;
         }
-        let pools = worker_config.local.generation.auth_pools;
+        if let Some(jwt_auth) = &self.jwt {
+            bufs.claims =
+                Some(Box::new(jwt_auth.authenticate(connection, &mut bufs.request, metrics).await?));
+        }
         if let (Some(forward), Some(pool)) = (&self.forward, pools.forward) {
             let previous = tighten_deadline(connection, forward.config.timeout);
             let result = forward.authorize(connection, worker_config, bufs, pool).await;
@@ -248,24 +275,41 @@ impl JwtAuth {
         Ok(JwtAuth { config: config.clone(), keys, _stop: stop.drop_guard() })
     }
 
+    /// Verifies the tokens in the header and in the cookie, and returns the claims of the first. All must be valid,
+    /// because the target may read any of them.
     async fn authenticate<C: Downstream>(
         &self,
         connection: &mut Connection<C>,
-        request: &Head,
+        request: &mut Head,
+        metrics: &AuthMetrics,
+    ) -> Result<Claims, ProxyError> {
+        let mut tokens = Vec::from_iter(bearer_token(request, &self.config.header)?);
+        if let Some(name) = &self.config.cookie {
+            let mut cookies = jwt::cookie_tokens(request, name);
+            tokens.extend(cookies.next());
+            if cookies.next().is_some() {
+                return Err(ProxyError::BadRequest(BadRequest::RepeatedCredentials));
+            }
+        }
+        let mut first = None;
+        for token in tokens {
+            self.verify(connection, &token, metrics).await?;
+            let claims = Claims::of_verified(token);
+            if !claims.satisfy(&self.config.require) {
+                metrics.jwt_denied.inc();
+                return Err(insufficient_claims());
+            }
+            first.get_or_insert(claims);
+        }
+        first.ok_or_else(|| reject_token(JwtError::Missing, metrics))
+    }
+
+    async fn verify<C: Downstream>(
+        &self,
+        connection: &mut Connection<C>,
+        token: &str,
         metrics: &AuthMetrics,
     ) -> Result<(), ProxyError> {
-        let name = &self.config.header;
-        let denied = |reason: JwtError| {
-            tracing::debug!(why = ?reason, "JWT rejected");
-            metrics.jwt_denied.inc();
-            // RFC 6750 §3.1: a request without a token gets no error code.
-            unauthorized(match reason {
-                JwtError::Missing => "WWW-Authenticate: Bearer\r\n",
-                _ => "WWW-Authenticate: Bearer error=\"invalid_token\"\r\n",
-            })
-        };
-        let token = header_value(request, name).and_then(|value| jwt::extract_token(name, value));
-        let token = token.ok_or_else(|| denied(JwtError::Missing))?;
         let mut has_waited = false;
         loop {
             let watch = self.keys.subscribe();
@@ -274,7 +318,7 @@ impl JwtAuth {
             match checked {
                 Some(Ok(())) => return Ok(()),
                 Some(Err(JwtError::UnknownKey)) | None if !has_waited => {}
-                Some(Err(reason)) => return Err(denied(reason)),
+                Some(Err(reason)) => return Err(reject_token(reason, metrics)),
                 None => {
                     metrics.jwt_failed.inc();
                     return Err(ProxyError::AuthUnavailable);
@@ -284,6 +328,40 @@ impl JwtAuth {
             with_timeout(connection, self.config.timeout, self.keys.refetch(watch)).await?;
         }
     }
+}
+
+fn without_address_rules(config: &AccessConfig) -> AccessConfig {
+    AccessConfig { allow: Vec::new(), deny: Vec::new(), ..config.clone() }
+}
+
+/// Returns the token in the header `name`, and makes sure that the target cannot receive another value for that header.
+fn bearer_token(request: &mut Head, name: &str) -> Result<Option<String>, ProxyError> {
+    if request.is_repeated(name.as_bytes()) {
+        return Err(ProxyError::BadRequest(BadRequest::RepeatedCredentials));
+    }
+    request.protect(name.as_bytes());
+    Ok(header_value(request, name).and_then(|value| jwt::extract_token(name, value)).map(str::to_owned))
+}
+
+fn reject_token(reason: JwtError, metrics: &AuthMetrics) -> ProxyError {
+    tracing::debug!(why = ?reason, "JWT rejected");
+    metrics.jwt_denied.inc();
+    // RFC 6750 §3.1: a request without a token gets no error code.
+    unauthorized(match reason {
+        JwtError::Missing => "WWW-Authenticate: Bearer\r\n",
+        _ => "WWW-Authenticate: Bearer error=\"invalid_token\"\r\n",
+    })
+}
+
+/// Builds the 403 for a valid token that lacks a required claim (RFC 6750 §3.1).
+fn insufficient_claims() -> ProxyError {
+    let header_lines =
+        format!("WWW-Authenticate: Bearer error=\"insufficient_scope\"\r\n{CONTENT_TYPE_TEXT}");
+    ProxyError::from_response(LocalResponse {
+        status: 403,
+        header_lines: header_lines.into_bytes(),
+        body: Bytes::from_static(UNAUTHORIZED_BODY),
+    })
 }
 
 /// The current time in seconds since the Unix epoch.
@@ -298,7 +376,7 @@ fn header_value<'a>(request: &'a Head, name: &str) -> Option<&'a [u8]> {
     request.iter().find(|header| header.name.eq_ignore_ascii_case(name.as_bytes())).map(|header| header.value)
 }
 
-/// The body of every 401 that the proxy generates itself, and its `Content-Type` header line.
+/// The body of every 401 and 403 for credentials that the proxy generates itself, and its `Content-Type` header line.
 const UNAUTHORIZED_BODY: &[u8] = b"not allowed\n";
 const CONTENT_TYPE_TEXT: &str = "Content-Type: text/plain\r\n";
 
@@ -312,9 +390,9 @@ fn unauthorized(challenge: &str) -> ProxyError {
     })
 }
 
-/// Returns the challenge of a 401 built by [`unauthorized`]; `None` for any other response.
+/// Returns the challenge of a response built by [`unauthorized`] or [`insufficient_claims`]; `None` for any other response.
 pub(super) fn challenge_of(response: &LocalResponse) -> Option<&[u8]> {
-    let is_own = response.status == 401 && response.body == UNAUTHORIZED_BODY;
+    let is_own = matches!(response.status, 401 | 403) && response.body == UNAUTHORIZED_BODY;
     response.header_lines.strip_suffix(CONTENT_TYPE_TEXT.as_bytes()).filter(|_| is_own)
 }
 

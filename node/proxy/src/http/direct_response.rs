@@ -5,10 +5,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use flotilla_http::head::{Head, header_lines::write_line};
 use http::StatusCode;
+use regex::bytes::Regex;
 
 use super::{
     headers::{self, ClientInfo},
-    rewrite::{EditError, SecretHeaders, is_path, validate_header},
+    rewrite::{EditError, SecretHeaders, Template, TemplateInput, is_path, validate_header},
 };
 use crate::{
     config::{RedirectConfig, RespondConfig},
@@ -35,7 +36,11 @@ pub(crate) struct LocalResponse {
 
 /// A redirect whose location depends on the request.
 #[derive(Debug)]
-pub(crate) struct Redirect(RedirectConfig);
+pub(crate) struct Redirect {
+    config: RedirectConfig,
+    /// The parsed `config.path`, if it refers to capture groups.
+    path: Option<Template>,
+}
 
 impl DirectResponse {
     pub(crate) fn fixed(config: &RespondConfig) -> Result<DirectResponse, EditError> {
@@ -65,7 +70,11 @@ impl DirectResponse {
         })
     }
 
-    pub(crate) fn redirect(config: &RedirectConfig) -> Result<DirectResponse, EditError> {
+    /// `pattern` is the route's path regex, whose groups the path may refer to.
+    pub(crate) fn redirect(
+        config: &RedirectConfig,
+        pattern: Option<&Regex>,
+    ) -> Result<DirectResponse, EditError> {
         let RedirectConfig { status, scheme, host, port, path } = config;
         if !matches!(status, 301 | 302 | 303 | 307 | 308) {
             return Err(EditError::Status(*status, "redirect"));
@@ -84,7 +93,8 @@ impl DirectResponse {
         if let Some(path) = path.as_ref().filter(|path| !is_path(path)) {
             return Err(EditError::Path(path.clone()));
         }
-        Ok(DirectResponse::Redirect(Redirect(config.clone())))
+        let path = path.as_ref().and_then(|path| Template::for_path(path, pattern));
+        Ok(DirectResponse::Redirect(Redirect { config: config.clone(), path }))
     }
 
     /// Builds the response to a request. Returns `None` for a redirect to the request's host if the request has none.
@@ -113,12 +123,13 @@ impl DirectResponse {
 impl Redirect {
     /// A redirect to the same URL with `https`. 308 preserves the method and the body (RFC 9110 §15.4.9).
     pub(crate) fn to_https(port: u16) -> Redirect {
-        Redirect(RedirectConfig {
+        let config = RedirectConfig {
             status: 308,
             scheme: Some("https".to_owned()),
             port: Some(port),
             ..RedirectConfig::default()
-        })
+        };
+        Redirect { config, path: None }
     }
 
     /// Builds the redirect for a request; `None` if no host is known. Header injection is not possible: the host and
@@ -129,7 +140,7 @@ impl Redirect {
         sent_path: Option<&str>,
         client_info: &ClientInfo,
     ) -> Option<LocalResponse> {
-        let RedirectConfig { status, scheme, host, port, path } = &self.0;
+        let RedirectConfig { status, scheme, host, port, path } = &self.config;
         let original_host = headers::original_host(request, client_info);
         let name = host.as_deref().unwrap_or_else(|| headers::without_port(original_host));
         if name.is_empty() {
@@ -149,7 +160,12 @@ impl Redirect {
             Some(at) => target.split_at(at),
             None => (target, ""),
         };
-        let path = path.as_deref().or(sent_path).unwrap_or(request_path);
+        let expanded = self.path.as_ref().map(|template| {
+            let mut path = Vec::new();
+            template.expand(request, TemplateInput { client_info, identity: None, claims: None }, &mut path);
+            String::from_utf8_lossy(&path).into_owned()
+        });
+        let path = expanded.as_deref().or(path.as_deref()).or(sent_path).unwrap_or(request_path);
         let query = if path.contains('?') { "" } else { query };
         let mut header_lines = Vec::new();
         push_header(&mut header_lines, "Location", &format!("{scheme}://{name}{port}{path}{query}"));

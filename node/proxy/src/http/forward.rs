@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use self::{
     admit::{
         Destination, RoutedRequest, authorize, client_certificate, limit_rate, match_route, normalize, parse,
-        proxy_headers, request_filters, rewrite,
+        proxy_headers, request_filters, restrict, rewrite,
     },
     downstream::DownstreamBody,
     respond::{
@@ -20,12 +20,13 @@ use self::{
     },
 };
 use super::{
-    auth::HeaderMutations,
+    auth::{Claims, HeaderMutations},
     body::{BodyDecoder, BodyEncoding, BodyReader, MessageWriter},
     connection::{CloseAction, Connection, Downstream},
     deadline::TimeoutKind,
     error::ProxyError,
     filter::FilterChain,
+    headers,
     hedge::send_hedged,
     middleware::MiddlewareCall,
     mirror::MirrorRequest,
@@ -37,7 +38,10 @@ use super::{
 use crate::{
     access_log::RecordBuilder,
     config::ContentCoding,
-    generation::state::{GenerationGuard, WorkerConfig},
+    generation::{
+        policy::Policy,
+        state::{GenerationGuard, WorkerConfig},
+    },
     metrics::AppMetrics,
     upstream::concurrency_limit::Permit,
     worker::Worker,
@@ -62,6 +66,8 @@ pub(crate) struct RequestBuffers {
     response_writer: MessageWriter,
     /// Response headers set by an external authorization service.
     pub(super) auth_headers: HeaderMutations,
+    /// The claims of the request's verified JWT, if it has one.
+    pub(super) claims: Option<Box<Claims>>,
 }
 
 impl Recycle for RequestBuffers {
@@ -74,6 +80,7 @@ impl Recycle for RequestBuffers {
             download,
             response_writer,
             auth_headers,
+            claims,
         } = self;
         request.recycle();
         response.recycle();
@@ -82,6 +89,7 @@ impl Recycle for RequestBuffers {
         download.recycle();
         response_writer.recycle();
         auth_headers.clear();
+        *claims = None;
     }
 }
 
@@ -110,6 +118,10 @@ struct Exchange {
     original_path: Option<Box<OriginalPath>>,
     /// The cookie that names the chosen pool, if the route is sticky by cookie.
     pool_cookie: Option<Arc<PoolCookie>>,
+    /// The request's `Origin` as the client sent it, if the app uses CORS.
+    origin: Option<Box<[u8]>>,
+    /// Whether the proxy responds to this CORS preflight request itself.
+    is_preflight: bool,
     /// The status code that is recorded for the request.
     status: u16,
     /// Whether this request reaches the connection's request limit.
@@ -156,6 +168,8 @@ impl Exchange {
             route: None,
             original_path: None,
             pool_cookie: None,
+            origin: None,
+            is_preflight: false,
             // As in nginx, 499 is recorded if the client disconnects before it receives a response.
             status: 499,
             max_requests_reached,
@@ -176,11 +190,16 @@ impl Exchange {
         &self.worker_config.local.metrics
     }
 
-    /// Whether the app has auth providers, WebAssembly filters or tower layers, any of which may check the credentials
+    /// Returns the policy of the matched route, or that of the app if no route has matched.
+    fn policy(&self) -> &Policy {
+        self.worker_config.local.generation.policies.of(self.route)
+    }
+
+    /// Whether the request meets auth providers, WebAssembly filters or tower layers, any of which may check the credentials
     /// of a request.
     fn checks_credentials(&self) -> bool {
         let local = &self.worker_config.local;
-        local.generation.auth.is_some() || !local.filters.is_empty() || local.layers.is_some()
+        !self.policy().auth.is_empty() || !local.filters.is_empty() || local.layers.is_some()
     }
 
     /// Whether this response turns the connection into a tunnel.
@@ -208,7 +227,7 @@ impl Drop for Exchange {
             stats.record_request(self.status, elapsed_time);
         }
         self.worker_config.port_metrics.record_request(self.route, self.status, elapsed_time);
-        if let Some(log_record) = self.log_record.take() {
+        if let Some(log_record) = self.log_record.take().filter(|_| self.policy().is_logged) {
             log_record.finish_request(self.status, self.route, elapsed_time, self.first_byte, self.start);
         }
     }
@@ -233,8 +252,12 @@ pub(crate) async fn serve_request<C: Downstream>(
         // Normalise.
         let path = normalize(exchange, &mut bufs.request);
         // Match route.
+        let body = parsed.body;
         let mut destination = match_route(connection, exchange, &mut bufs.request, parsed, path)?;
         // Access.
+        if exchange.worker_config.local.generation.policies.differ_by_route() {
+            restrict(connection, exchange, &mut bufs.upload, body)?;
+        }
         client_certificate(connection, exchange, &mut bufs.request);
         limit_rate(connection, exchange, &bufs.request)?;
         if exchange.checks_credentials() {
@@ -250,7 +273,7 @@ pub(crate) async fn serve_request<C: Downstream>(
             Destination::Local(response) => return Err(response),
         };
         // Rewrite.
-        rewrite(connection, exchange, &mut bufs.request)?;
+        rewrite(connection, exchange, bufs)?;
         // Upstream.
         let (upstream_response, layered) = forward_upstream(connection, exchange, bufs, routed).await?;
         if exchange.is_tunnel(&bufs.response) {
@@ -290,6 +313,7 @@ fn forward_upstream<C: Downstream>(
 ) -> impl Future<Output = Result<(UpstreamResponse, Option<MiddlewareCall>), ProxyError>> {
     async move {
         let worker_config = Rc::clone(&exchange.worker_config);
+        let policy = worker_config.local.generation.policies.of(exchange.route);
         let worker = Rc::clone(&connection.worker);
         let Connection { io, read_buf, deadline, client_info, private_conns, .. } = connection;
         let RequestBuffers { request, response, upload, request_writer, response_writer, .. } = bufs;
@@ -297,7 +321,7 @@ fn forward_upstream<C: Downstream>(
         let layered = match &worker_config.local.layers {
             None => None,
             Some(stack) => {
-                let timeout = worker_config.local.generation.config.timeouts.response_header;
+                let timeout = policy.timeouts.response_header;
                 deadline.start(&worker.clock, TimeoutKind::Upstream, timeout);
                 Some(
                     Box::pin(MiddlewareCall::on_request(
@@ -315,7 +339,15 @@ fn forward_upstream<C: Downstream>(
         if let Some(original) = exchange.original_path.take_if(|path| path.normalized == request.path()) {
             request.set_path_before_query(&original.sent);
         }
-        if let Some(auth) = &worker_config.local.generation.auth {
+        if let Some(host) = worker_config.local.generation.pools[routed.pool]
+            .config
+            .host
+            .as_ref()
+            .filter(|_| !exchange.is_connect)
+        {
+            headers::set_host(request, host);
+        }
+        for (auth, _) in &policy.auth {
             auth.sign(client_info, request)?;
         }
         if has_body {
@@ -347,6 +379,7 @@ fn forward_upstream<C: Downstream>(
         }
         let req = UpstreamRequest {
             pool: routed.pool,
+            policy,
             hash_key: routed.hash_key,
             request,
             request_writer,
@@ -359,7 +392,7 @@ fn forward_upstream<C: Downstream>(
             attempt_log: exchange.log_record.as_deref().map(|log_record| &log_record.attempt_log),
             owner: Some(ConnectionOwner { connections: private_conns, address: &client_info.ip }),
         };
-        let hedge = worker_config.local.generation.config.retry.hedge.as_ref().filter(|_| req.is_replayable);
+        let hedge = policy.retry.hedge.as_ref().filter(|_| req.is_replayable);
         let result = match hedge.filter(|_| !exchange.is_upgrade) {
             None => send_upstream(&worker, &worker_config, deadline, req, &mut source).await,
             Some(hedge) => {

@@ -306,6 +306,12 @@ pub(crate) fn sanitize_request(head: &mut Head, client_info: &ClientInfo, option
     }
 }
 
+/// Replaces the `Host` of a request that [`sanitize_request`] has prepared.
+pub(crate) fn set_host(head: &mut Head, host: &str) {
+    head.retain(|header| header.kind != KnownHeader::Host);
+    head.add("Host", &[host.as_bytes()]);
+}
+
 /// Options for [`sanitize_response`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ResponseOptions<'a> {

@@ -41,7 +41,7 @@ pub(super) async fn send_hedged<F: RequestSource>(
     }
     let local = &worker_config.local;
     let (tried, head) = (TriedEndpoints::default(), upstream_request.request_writer.prefix().to_vec());
-    if local.generation.config.retry.attempts <= 1 {
+    if upstream_request.policy.retry.attempts <= 1 {
         // With retries enabled, the first attempt counts the request in the budget.
         local.retries.record_request(worker.clock.now());
     }
@@ -68,7 +68,7 @@ pub(super) async fn send_hedged<F: RequestSource>(
                 }
             }
             if hedges < config.max && delay.as_mut().poll(cx).is_ready() {
-                let percent = local.generation.config.retry.budget_percent;
+                let percent = upstream_request.policy.retry.budget_percent;
                 if local.retries.try_withdraw(worker.clock.now(), percent) {
                     local.metrics.hedged.inc();
                     hedges += 1;
@@ -114,6 +114,7 @@ async fn run_attempt(
     up.begin(BodyEncoding::Plain).extend_from_slice(head);
     let upstream_request = UpstreamRequest {
         pool: upstream_request.pool,
+        policy: upstream_request.policy,
         hash_key: upstream_request.hash_key,
         request: upstream_request.request,
         request_writer: &mut up,

@@ -95,11 +95,15 @@ impl MirrorRequest {
         } else {
             BodyEncoding::Chunked
         });
-        request.write_request_line(out);
-        request.write_headers(out);
+        let mut head = request.clone();
+        if let Some(host) = &worker_config.local.generation.pools[mirror.pool].config.host {
+            super::headers::set_host(&mut head, host);
+        }
+        head.write_request_line(out);
+        head.write_headers(out);
         out.extend_from_slice(b"\r\n");
         Some(MirrorRequest {
-            head: request.clone(),
+            head,
             writer,
             body: Vec::new(),
             pool: mirror.pool,

@@ -11,7 +11,7 @@ use super::{
     upstream::RequestSource,
 };
 use crate::{
-    generation::state::WorkerConfig,
+    generation::{policy::Policy, state::WorkerConfig},
     runtime::clock::Expiry,
     upstream::{
         concurrency_limit::{self, ConcurrencyLimits, Permit},
@@ -53,6 +53,7 @@ pub(super) async fn acquire_app_permit<F: RequestSource>(
 pub(super) async fn wait_for_endpoint<F: RequestSource>(
     worker: &Worker,
     worker_config: &WorkerConfig,
+    policy: &Policy,
     deadline: &mut Deadline,
     attempts: &mut Attempts<'_>,
     source: &mut F,
@@ -64,7 +65,7 @@ pub(super) async fn wait_for_endpoint<F: RequestSource>(
             poll_abandoned(worker, deadline, source, cx)
         })
         .await;
-    deadline.start(&worker.clock, TimeoutKind::Upstream, config.timeouts.connect);
+    deadline.start(&worker.clock, TimeoutKind::Upstream, policy.timeouts.connect);
     attempts.set_deadline(deadline.timer.deadline());
     result.map_err(|queue_error| match queue_error {
         QueueError::Full => ProxyError::ConcurrencyLimited,

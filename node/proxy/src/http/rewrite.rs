@@ -8,15 +8,19 @@ use http::{HeaderName, HeaderValue};
 use regex::bytes::Regex;
 
 use super::{
-    headers::{self, BadRequest, ClientInfo},
+    headers::BadRequest,
     path::{self, OriginalPath},
     route::compile_pattern,
 };
 use crate::{
     config::{EditConfig, RewriteConfig},
     files::SecretValue,
-    port::tls_client::Identity,
 };
+
+mod reverse;
+mod template;
+
+pub(crate) use template::{Template, TemplateInput};
 
 /// Longest header value, in bytes. Servers accept 8 KiB for all headers together (Apache, nginx).
 const VALUE_BYTES_MAX: usize = 4 * 1024;
@@ -57,83 +61,6 @@ pub(crate) enum EditError {
     Pattern(String, String),
 }
 
-/// A property of the request that can be substituted into a header value, such as `{client_ip}`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Variable {
-    ClientIp,
-    Host,
-    Method,
-    Path,
-    Scheme,
-    ClientCertSubject,
-    ClientCertSan,
-    ClientCertFingerprint,
-}
-
-const VARIABLES: [(&str, Variable); 8] = [
-    ("{client_cert_subject}", Variable::ClientCertSubject),
-    ("{client_cert_san}", Variable::ClientCertSan),
-    ("{client_cert_fingerprint}", Variable::ClientCertFingerprint),
-    ("{client_ip}", Variable::ClientIp),
-    ("{host}", Variable::Host),
-    ("{method}", Variable::Method),
-    ("{path}", Variable::Path),
-    ("{scheme}", Variable::Scheme),
-];
-
-/// A part of a header value template.
-#[derive(Debug, PartialEq, Eq)]
-enum TemplatePart {
-    Text(Box<str>),
-    Variable(Variable),
-}
-
-/// Splits a header value into text and variables; empty if it has no variables. Braces around anything else are literal
-/// text.
-fn parse_template(mut value: &str) -> Vec<TemplatePart> {
-    let next = |text: &str| {
-        let found =
-            VARIABLES.iter().filter_map(|(name, variable)| Some((text.find(name)?, *name, *variable)));
-        found.min_by_key(|(at, _, _)| *at)
-    };
-    let mut parts = Vec::new();
-    while let Some((at, name, variable)) = next(value) {
-        if at > 0 {
-            parts.push(TemplatePart::Text(value[..at].into()));
-        }
-        parts.push(TemplatePart::Variable(variable));
-        value = &value[at + name.len()..];
-    }
-    if !parts.is_empty() && !value.is_empty() {
-        parts.push(TemplatePart::Text(value.into()));
-    }
-    parts
-}
-
-fn variable_value<'a>(
-    variable: Variable,
-    request: &'a Head,
-    client_info: &'a ClientInfo,
-    identity: Option<&'a Identity>,
-) -> &'a [u8] {
-    match variable {
-        Variable::ClientCertSubject => identity.map_or(&[], |identity| identity.subject.as_bytes()),
-        Variable::ClientCertSan => identity.map_or(&[], |identity| identity.san.as_bytes()),
-        Variable::ClientCertFingerprint => identity.map_or(&[], |identity| identity.fingerprint.as_bytes()),
-        Variable::ClientIp => client_info.client_ascii(),
-        Variable::Host => headers::host_bytes(request),
-        Variable::Method => request.method(),
-        Variable::Path => request.path_bytes(),
-        Variable::Scheme => {
-            if client_info.is_secure() {
-                b"https"
-            } else {
-                b"http"
-            }
-        }
-    }
-}
-
 /// Headers whose values are secrets. Placeholders in a secret are not expanded.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct SecretHeaders(Vec<(Box<str>, SecretValue)>);
@@ -172,17 +99,20 @@ pub(crate) struct HeaderEdits {
     to_add: Vec<(Box<str>, Box<str>)>,
     /// Headers whose values come from secrets. They are added after the plain headers in `to_add`.
     secrets: SecretHeaders,
-    /// For requests: the parsed template of each value in `to_add`.
-    templates: Vec<Vec<TemplatePart>>,
+    /// For requests: the parsed template of each value in `to_add`; `None` for a value without placeholders.
+    templates: Vec<Option<Template>>,
     /// For requests: the distinct names in `to_remove`, `to_add` and `secrets`.
     protected: Vec<Box<str>>,
 }
 
 impl HeaderEdits {
-    /// Compiles changes to request headers, whose values may contain variables.
-    pub(crate) fn compile_for_requests(config: &EditConfig) -> Result<HeaderEdits, EditError> {
+    /// Compiles changes to request headers, whose values may contain placeholders. `pattern` is the route's path regex.
+    pub(crate) fn compile_for_requests(
+        config: &EditConfig,
+        pattern: Option<&Regex>,
+    ) -> Result<HeaderEdits, EditError> {
         let edits = HeaderEdits::compile(config)?;
-        let templates = edits.to_add.iter().map(|(_, value)| parse_template(value)).collect();
+        let templates = edits.to_add.iter().map(|(_, value)| Template::for_header(value, pattern)).collect();
         let names = edits
             .to_remove
             .iter()
@@ -241,30 +171,18 @@ impl HeaderEdits {
     }
 
     /// Applies the changes to a request. As in nginx, a header that is empty after placeholder expansion is not sent.
-    pub(crate) fn apply_to_request(
-        &self,
-        request: &mut Head,
-        client_info: &ClientInfo,
-        identity: Option<&Identity>,
-    ) {
+    pub(crate) fn apply_to_request(&self, request: &mut Head, input: TemplateInput<'_>) {
         self.protected.iter().for_each(|name| request.protect(name.as_bytes()));
         // No placeholder stands for a header that a route may change, so the order of the changes does not matter.
         self.remove_headers(request);
         let mut value = Vec::new();
-        for ((name, text), parts) in self.to_add.iter().zip(&self.templates) {
-            if parts.is_empty() {
+        for ((name, text), template) in self.to_add.iter().zip(&self.templates) {
+            let Some(template) = template else {
                 request.add(name, &[text.as_bytes()]);
                 continue;
-            }
+            };
             value.clear();
-            for part in parts {
-                value.extend_from_slice(match part {
-                    TemplatePart::Text(text) => text.as_bytes(),
-                    TemplatePart::Variable(variable) => {
-                        variable_value(*variable, request, client_info, identity)
-                    }
-                });
-            }
+            template.expand(request, input, &mut value);
             if let value @ [_, ..] = value.trim_ascii() {
                 request.add(name, &[value]);
             }
@@ -308,6 +226,8 @@ pub(crate) struct Rewrite {
     add: Option<Box<str>>,
     /// A pattern to match in the path, and its replacement.
     replace: Option<(Regex, Box<[u8]>)>,
+    /// Whether the `Location` and `Set-Cookie` headers of responses are mapped back.
+    pub(crate) is_reversed: bool,
 }
 
 impl Rewrite {
@@ -334,7 +254,7 @@ impl Rewrite {
             Ok((pattern, text.as_bytes().into()))
         });
         let (strip, add) = (prefix(&config.strip_prefix)?, prefix(&config.add_prefix)?);
-        Ok(Rewrite { strip, add, replace: replace.transpose()? })
+        Ok(Rewrite { strip, add, replace: replace.transpose()?, is_reversed: config.reverse })
     }
 
     pub(crate) fn is_empty(&self) -> bool {

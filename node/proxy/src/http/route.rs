@@ -18,6 +18,7 @@ use crate::config::{MirrorConfig, PathMatch, RouteConfig, RouteTo};
 mod ambiguity;
 mod expression;
 mod matcher;
+mod path_index;
 mod pool_cookie;
 mod spellings;
 mod split;
@@ -25,6 +26,7 @@ mod split;
 pub(crate) use ambiguity::{PathConsumers, SafePath};
 use matcher::{Matchers, compile_route_pattern};
 pub(crate) use matcher::{RouteRequest, compile_pattern};
+use path_index::RuleList;
 pub(crate) use pool_cookie::PoolCookie;
 use spellings::Spellings;
 pub(crate) use split::Split;
@@ -38,20 +40,20 @@ pub(crate) const HOST_BYTES_MAX: usize = 255;
 
 /// Routes, compiled against the pools of one generation.
 ///
-/// Routes are indexed by host, each list in file order. The cost of a lookup therefore depends on how many routes share
-/// the request's host, and not on how many hosts there are.
+/// Routes are indexed by host, and long lists also by path. The cost of a lookup therefore depends neither on the number
+/// of hosts nor on the number of exact paths and prefixes.
 #[derive(Debug)]
 pub(crate) struct Router {
     /// The routing rules in file order. The per-host lookup tables hold indexes into this list.
     rules: Vec<Rule>,
     /// Rules for an exact host name.
-    exact: HashMap<Box<str>, Vec<usize>>,
+    exact: HashMap<Box<str>, RuleList>,
     /// Indexes of the routing rules with a leading wildcard host, keyed by suffix: `example.com` for `*.example.com`.
-    by_suffix: HashMap<Box<str>, Vec<usize>>,
+    by_suffix: HashMap<Box<str>, RuleList>,
     /// Indexes of the routing rules with a trailing wildcard host, keyed by prefix: `api` for `api.*`.
-    by_prefix: HashMap<Box<str>, Vec<usize>>,
+    by_prefix: HashMap<Box<str>, RuleList>,
     /// Rules without a host condition.
-    any_host: Vec<usize>,
+    any_host: RuleList,
     /// The index of the pool for requests that match no route, if there is one.
     default: Option<usize>,
     accepts_connect: bool,
@@ -89,6 +91,8 @@ pub(crate) struct RouteFilters {
     pub(crate) request: HeaderEdits,
     pub(crate) response: HeaderEdits,
     pub(crate) mirror: Option<Mirror>,
+    /// Whether the route has its own access control, limits or CORS policy, so that no other route can stand in for it.
+    has_security_policy: bool,
 }
 
 /// Why a route failed to compile.
@@ -117,7 +121,8 @@ pub(crate) enum CompileError {
 #[derive(Debug)]
 struct Rule {
     name: Box<str>,
-    path: Option<PathCondition>,
+    /// Conditions of which the path must meet one; empty = any path.
+    paths: Box<[PathCondition]>,
     methods: Vec<Method>,
     accepts_connect: bool,
     /// Conditions other than host, path and method. Boxed, because most routes have none.
@@ -167,10 +172,12 @@ impl Router {
             exact: HashMap::new(),
             by_suffix: HashMap::new(),
             by_prefix: HashMap::new(),
-            any_host: Vec::new(),
+            any_host: RuleList::default(),
             default: pool(DEFAULT_POOL),
             accepts_connect: routes.iter().any(|route| route.connect),
-            depends_on_path: routes.iter().any(|route| route.path.is_some() || route.expr.is_some()),
+            depends_on_path: routes
+                .iter()
+                .any(|route| route.path.is_some() || !route.other_paths.is_empty() || route.expr.is_some()),
             has_per_route_rate_limit: false,
         };
         for (index, route) in routes.iter().enumerate() {
@@ -192,6 +199,10 @@ impl Router {
                 list.entry(name.into()).or_default().push(index);
             }
         }
+        let by_host = [&mut router.exact, &mut router.by_suffix, &mut router.by_prefix]
+            .into_iter()
+            .flat_map(HashMap::values_mut);
+        by_host.chain([&mut router.any_host]).for_each(|list| list.index_paths(&router.rules));
         Ok(router)
     }
 
@@ -270,9 +281,8 @@ impl Router {
 
     /// The index of the first rule of `list` that matches the request and comes before the index `before`, else
     /// `before`.
-    fn first_match(&self, list: &[usize], before: usize, request: &RouteRequest<'_>) -> usize {
-        let mut earlier = list.iter().copied().take_while(|&rule| rule < before);
-        earlier.find(|&rule| self.rules[rule].matches(request)).unwrap_or(before)
+    fn first_match(&self, list: &RuleList, before: usize, request: &RouteRequest<'_>) -> usize {
+        list.first_match(&self.rules, before, request)
     }
 }
 
@@ -305,8 +315,15 @@ impl Rule {
             let MirrorConfig { pool: name, percent, body_bytes_max } = mirror;
             Ok(Mirror { pool: pool(name)?, percent: *percent, body_bytes_max: *body_bytes_max })
         });
+        let paths =
+            route.path.iter().chain(&route.other_paths).map(|path| PathCondition::compile(route, path, form));
+        let paths: Box<[_]> = paths.collect::<Result<_, _>>()?;
+        let pattern = match &*paths {
+            [PathCondition { path: PathMatcher::Regex(pattern), .. }] => Some(&**pattern),
+            _ => None,
+        };
         let is_forwarded = matches!(route.to, RouteTo::Pool(_) | RouteTo::Split(_));
-        if route.connect && (!is_forwarded || route.path.is_some() || route.mirror.is_some()) {
+        if route.connect && (!is_forwarded || !paths.is_empty() || route.mirror.is_some()) {
             return Err(CompileError::Connect { route: route.name.clone() });
         }
         let action = match &route.to {
@@ -316,24 +333,24 @@ impl Rule {
                 DirectResponse::fixed(config).map_err(edit_error(route))?,
             )),
             RouteTo::Redirect(config) => RuleAction::DirectResponse(Box::new(
-                DirectResponse::redirect(config).map_err(edit_error(route))?,
+                DirectResponse::redirect(config, pattern).map_err(edit_error(route))?,
             )),
         };
         Ok(Self {
             name: route.name.as_str().into(),
-            path: route.path.as_ref().map(|path| PathCondition::compile(route, path, form)).transpose()?,
             methods: methods.collect::<Result<_, _>>()?,
             accepts_connect: route.connect,
             matchers: Matchers::compile(route, form)?.map(Box::new),
             action,
-            route_filters: RouteFilters::compile(route, mirror.transpose()?)
+            route_filters: RouteFilters::compile(route, pattern, mirror.transpose()?)
                 .map_err(edit_error(route))?
                 .map(Box::new),
+            paths,
         })
     }
 
     fn matches(&self, request: &RouteRequest<'_>) -> bool {
-        self.path.as_ref().is_none_or(|path| path.matches(request))
+        (self.paths.is_empty() || self.paths.iter().any(|path| path.matches(request)))
             && (self.methods.is_empty() || self.methods.contains(request.method))
             && (self.accepts_connect || !request.is_connect())
             && self.matchers.as_ref().is_none_or(|matchers| matchers.matches(request))
@@ -386,20 +403,30 @@ impl PathMatcher {
 }
 
 impl RouteFilters {
-    fn compile(route: &RouteConfig, mirror: Option<Mirror>) -> Result<Option<RouteFilters>, EditError> {
+    fn compile(
+        route: &RouteConfig,
+        pattern: Option<&Regex>,
+        mirror: Option<Mirror>,
+    ) -> Result<Option<RouteFilters>, EditError> {
         let route_filters = RouteFilters {
             timeout: route.timeout,
             rewrite: Rewrite::compile(&route.rewrite)?,
-            request: HeaderEdits::compile_for_requests(&route.request_headers)?,
+            request: HeaderEdits::compile_for_requests(&route.request_headers, pattern)?,
             response: HeaderEdits::compile(&route.response_headers)?,
             mirror,
+            has_security_policy: route.policy.as_ref().is_some_and(|policy| policy.is_security_relevant()),
         };
         Ok((route_filters.timeout.is_some() || !route_filters.is_timeout_only()).then_some(route_filters))
     }
 
     fn is_timeout_only(&self) -> bool {
-        let RouteFilters { timeout: _, rewrite, request, response, mirror } = self;
-        rewrite.is_empty() && request.is_empty() && response.is_empty() && mirror.is_none()
+        let RouteFilters { timeout: _, rewrite, request, response, mirror, has_security_policy } = self;
+        !has_security_policy
+            && !rewrite.is_reversed
+            && rewrite.is_empty()
+            && request.is_empty()
+            && response.is_empty()
+            && mirror.is_none()
     }
 }
 

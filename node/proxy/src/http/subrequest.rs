@@ -122,6 +122,7 @@ impl Subrequest<'_> {
         let mut response = Head::default();
         let upstream_request = UpstreamRequest {
             pool,
+            policy: &worker_config.local.generation.policies.app,
             hash_key: None,
             request,
             request_writer: &mut writer,

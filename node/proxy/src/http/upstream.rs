@@ -27,7 +27,7 @@ use super::{
 use crate::{
     access_log::AttemptLog,
     config::{RetryConfig, UpstreamProtocol},
-    generation::state::WorkerConfig,
+    generation::{policy::Policy, state::WorkerConfig},
     metrics::{AppMetrics, Outcome},
     net::stream::Stream,
     runtime::clock::Expiry,
@@ -74,6 +74,8 @@ pub(crate) trait RequestSource: BodySource {
 pub(crate) struct UpstreamRequest<'a> {
     /// The index of the pool that serves the request.
     pub(crate) pool: usize,
+    /// The source of the timeouts and the retry policy.
+    pub(crate) policy: &'a Policy,
     /// The hash by which a hash-based balancer picks the endpoint; `None` for other balancers.
     pub(crate) hash_key: Option<u64>,
     pub(crate) request: &'a Head,
@@ -207,6 +209,7 @@ pub(crate) fn send_upstream<F: RequestSource>(
 struct RetryState<'a> {
     worker: &'a Worker,
     worker_config: &'a WorkerConfig,
+    policy: &'a Policy,
     retries: RetryPolicy<'a>,
     attempts: Attempts<'a>,
     picked: PickedEndpoint,
@@ -233,12 +236,11 @@ impl<'a> RetryState<'a> {
         source: &mut F,
     ) -> Result<Self, ProxyError> {
         let local = &worker_config.local;
-        let config = &local.generation.config;
         let mut lease = match req.is_private(worker_config) {
             true => Box::pin(Lease::acquire(worker, worker_config, deadline, req)).await?,
             false => None,
         };
-        deadline.start(&worker.clock, TimeoutKind::Upstream, config.timeouts.connect);
+        deadline.start(&worker.clock, TimeoutKind::Upstream, req.policy.timeouts.connect);
         let pool = &local.pools[req.pool];
         let mut attempts = Attempts::new(worker, pool, req.hash_key, deadline.timer.deadline());
         attempts.attempt_log = req.attempt_log;
@@ -255,6 +257,7 @@ impl<'a> RetryState<'a> {
                 Box::pin(pending_queue::wait_for_endpoint(
                     worker,
                     worker_config,
+                    req.policy,
                     deadline,
                     &mut attempts,
                     source,
@@ -275,11 +278,13 @@ impl<'a> RetryState<'a> {
         }
         attempts.require_protocol(required_protocol);
         let pooled = checkout(worker, &picked, required_protocol, lease.as_deref_mut()).await;
-        let retries = RetryPolicy { config: &config.retry, budget: &local.retries, metrics: &local.metrics };
+        let retries =
+            RetryPolicy { config: &req.policy.retry, budget: &local.retries, metrics: &local.metrics };
         let attempt_number = retries.record_request(worker);
         Ok(Self {
             worker,
             worker_config,
+            policy: req.policy,
             retries,
             attempts,
             picked,
@@ -349,8 +354,7 @@ impl<'a> RetryState<'a> {
     }
 
     fn start_connect_timeout(&self, deadline: &mut Deadline) -> u64 {
-        let connect = self.worker_config.local.generation.config.timeouts.connect;
-        deadline.start(&self.worker.clock, TimeoutKind::Upstream, connect);
+        deadline.start(&self.worker.clock, TimeoutKind::Upstream, self.policy.timeouts.connect);
         deadline.timer.deadline()
     }
 

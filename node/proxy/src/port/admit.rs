@@ -8,6 +8,7 @@ use std::{
 
 use crate::{
     config::{AppConfig, Protocol},
+    generation::policy::{RouteOverrides, has_connection_wide_access},
     generation::{session::AdmittedConnection, state::WorkerConfig},
     group::GroupFull,
     http,
@@ -29,9 +30,11 @@ impl AccessRules {
     /// connections per client.
     pub(crate) fn compile(
         app: &AppConfig,
+        routes: &RouteOverrides,
         sources: &mut Option<Arc<SourceCounts>>,
     ) -> Option<Arc<AccessRules>> {
-        let access = IpAccessList::new(&app.access.allow, &app.access.deny);
+        let access = IpAccessList::new(&app.access.allow, &app.access.deny)
+            .filter(|_| has_connection_wide_access(routes));
         let max = app.limits.max_connections_per_source;
         let sources = (max > 0).then(|| (Arc::clone(sources.get_or_insert_default()), max));
         (access.is_some() || sources.is_some()).then(|| Arc::new(AccessRules { access, sources }))

@@ -3,23 +3,13 @@
 //! A check is stateless; `health` derives the endpoint's state from a series of results.
 
 use std::{
-    error::Error,
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
-    pin::pin,
     sync::Arc,
     time::Duration,
 };
 
-use bytes::Bytes;
-use http::{Request, header};
-use http_body_util::Empty;
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    net::{TcpStream, UdpSocket},
-};
+use tokio::net::{TcpStream, UdpSocket};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use crate::{
@@ -33,7 +23,10 @@ use crate::{
     upstream::{connect::dial_unix, grpc_health::grpc_health},
 };
 
-const USER_AGENT: &str = "flotilla-check";
+mod http;
+
+use self::http::HttpCheck;
+
 /// How long a UDP check waits for an ICMP port unreachable: more than a round trip to a nearby data centre.
 const PORT_UNREACHABLE_WAIT: Duration = Duration::from_millis(250);
 /// Maximum number of bytes of a UDP health check response that are searched for the expected content.
@@ -43,6 +36,10 @@ const UDP_RESPONSE_BYTES_MAX: usize = 4_096;
 #[derive(Clone, Debug)]
 pub(super) struct Probe {
     pub(super) kind: CheckKind,
+    /// Additional request headers of an HTTP check.
+    pub(super) headers: Vec<(String, String)>,
+    /// Text that the response body of an HTTP check must contain; empty = the body is not read.
+    pub(super) body: String,
     pub(super) address: Address,
     /// Host of the target as the user wrote it. It is the `Host` header unless the check configures one.
     pub(super) host: Arc<str>,
@@ -95,12 +92,12 @@ async fn run_without_timeout(probe: &Probe) -> Result<(), String> {
         },
         CheckKind::Http { path, host, expect } => {
             let host = host.clone().unwrap_or_else(|| authority(probe));
-            let status = match tls_params(probe)? {
-                None => fetch_status(stream, path, &host).await?,
-                Some(tls) => fetch_status(tls_handshake(tls, stream).await?, path, &host).await?,
-            };
-            let is_expected = expect.iter().any(|&(low, high)| (low..=high).contains(&status));
-            if is_expected { Ok(()) } else { Err(format!("status {status}")) }
+            let check =
+                HttpCheck { path, host: &host, headers: &probe.headers, statuses: expect, body: &probe.body };
+            match tls_params(probe)? {
+                None => check.run(stream).await,
+                Some(tls) => check.run(tls_handshake(tls, stream).await?).await,
+            }
         }
         CheckKind::Grpc { service } => {
             let authority = authority(probe);
@@ -165,52 +162,12 @@ async fn tls_handshake((config, name): TlsParams, stream: TcpStream) -> Result<T
         .map_err(|err| format!("TLS: {}", error::describe(&err)))
 }
 
-/// Sends a GET request and returns the status. The body is not read, because the result must not depend on its length.
-async fn fetch_status<S>(stream: S, path: &str, host: &str) -> Result<u16, String>
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
-    let request = Request::get(path)
-        .header(header::HOST, host)
-        .header(header::USER_AGENT, USER_AGENT)
-        .header(header::ACCEPT, "*/*")
-        .header(header::CONNECTION, "close")
-        .body(Empty::<Bytes>::new())
-        .map_err(|err| format!("failed to build the request for `{path}` on `{host}`: {err}"))?;
-    // Only the status matters, and a response that the proxy accepts for traffic must not fail the check.
-    let mut client = http1::Builder::new();
-    client.max_headers(flotilla_http::head::response::HEADERS_MAX).ignore_invalid_headers_in_responses(true);
-    let (mut sender, connection) =
-        client.handshake(TokioIo::new(stream)).await.map_err(|err| describe_http_error(&err))?;
-    let mut response = pin!(sender.send_request(request));
-    // The connection makes progress only while it is polled. It may end in the same poll that delivers the response,
-    // which can then still be picked up.
-    let response = tokio::select! {
-        response = &mut response => response,
-        _ended = connection => response.await,
-    };
-    response.map(|response| response.status().as_u16()).map_err(|err| describe_http_error(&err))
-}
-
 /// Returns the host with its port, which is omitted if it is the default port of the scheme (RFC 9110 §7.2). A Unix
 /// socket has no port.
 fn authority(Probe { address, host, .. }: &Probe) -> String {
     match address.inet().map(|address| address.port()) {
         None | Some(80) => host.to_string(),
         Some(port) => format!("{host}:{port}"),
-    }
-}
-
-fn describe_http_error(err: &hyper::Error) -> String {
-    if err.is_parse() {
-        return "invalid HTTP/1.1 response".to_owned();
-    }
-    if err.is_incomplete_message() || err.is_canceled() {
-        return "connection closed without a response".to_owned();
-    }
-    match err.source().and_then(|source| source.downcast_ref::<io::Error>()) {
-        Some(err) => describe_io_error(err),
-        None => err.to_string(),
     }
 }
 
@@ -242,6 +199,8 @@ mod tests {
     fn probe(address: SocketAddr, kind: CheckKind) -> Probe {
         Probe {
             kind,
+            headers: Vec::new(),
+            body: String::new(),
             address: address.into(),
             host: "web".into(),
             timeout: Duration::from_secs(2),

@@ -348,6 +348,8 @@ impl PoolTask {
             address,
             Probe {
                 kind: kind.clone(),
+                headers: self.check.headers.clone(),
+                body: self.check.body.clone(),
                 address: probed,
                 host,
                 timeout: *timeout,

@@ -81,7 +81,16 @@ fn pool(targets: &[String], kind: CheckKind) -> PoolConfig {
         outlier: OutlierConfig::default(),
         breaker: None,
         balance: BalanceConfig { panic_threshold: 0, ..BalanceConfig::default() },
-        check: CheckConfig { kind, port: None, interval: short, timeout: 50 * short, rise: 2, fall: 3 },
+        check: CheckConfig {
+            kind,
+            port: None,
+            interval: short,
+            timeout: 50 * short,
+            rise: 2,
+            fall: 3,
+            headers: Vec::new(),
+            body: String::new(),
+        },
         max_idle: 1,
         warm: 0,
         idle_timeout: short,
@@ -91,6 +100,7 @@ fn pool(targets: &[String], kind: CheckKind) -> PoolConfig {
         accepts_any_certificate: false,
         closes_sessions: false,
         tcp_keepalive: TcpKeepalive { idle: short, interval: short, count: 1 },
+        host: None,
     }
 }
 

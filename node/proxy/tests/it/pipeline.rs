@@ -71,7 +71,12 @@ fn respond(status: u16, body: &str) -> RouteTo {
 }
 
 fn prefixes(strip: &str, add: &str) -> RewriteConfig {
-    RewriteConfig { strip_prefix: Some(strip.into()), add_prefix: Some(add.into()), replace: None }
+    RewriteConfig {
+        strip_prefix: Some(strip.into()),
+        add_prefix: Some(add.into()),
+        replace: None,
+        reverse: false,
+    }
 }
 
 fn routes() -> Vec<RouteConfig> {

@@ -2,8 +2,9 @@
 //! fails to compile here. If it names a resource, list it in the parent module.
 
 use crate::{
-    AbortOn, Autoscale, Backoff, Breaker, Compression, Hedge, Limits, Metrics, Mirror, Outlier, Rate,
-    Redirect, Resolve, Retry, Rewrite, Rollout, SocketOptions, TcpKeepalive, Timeouts, Trace,
+    AbortOn, Autoscale, Backoff, Balance, Breaker, Compression, Cors, Hedge, Limits, Metrics, Mirror,
+    Outlier, Policy, Rate, Redirect, Resolve, Retry, Rewrite, Rollout, RouteLimits, RouteTimeouts,
+    SocketOptions, TcpKeepalive, Timeouts, Trace,
 };
 
 pub(super) fn resilience(resolve: &Resolve, outlier: &Outlier, breaker: Option<&Breaker>, retry: &Retry) {
@@ -79,7 +80,7 @@ pub(super) fn rollout(rollout: &Rollout) {
 
 pub(super) fn route(redirect: Option<&Redirect>, rewrite: &Rewrite, mirror: Option<&Mirror>) {
     let (None | Some(Redirect { status: _, scheme: _, host: _, port: _, path: _ })) = redirect;
-    let Rewrite { strip_prefix: _, add_prefix: _, regex: _, replace: _ } = rewrite;
+    let Rewrite { strip_prefix: _, add_prefix: _, regex: _, replace: _, reverse: _ } = rewrite;
     let (None | Some(Mirror { pool: _, percent: _, max_body_size: _ })) = mirror;
 }
 
@@ -107,4 +108,34 @@ pub(super) fn autoscale(autoscale: &Autoscale) {
         target_cpu_percent: _,
         cooldown: _,
     } = autoscale;
+}
+
+pub(super) fn route_limits(timeouts: &RouteTimeouts, limits: &RouteLimits) {
+    let RouteTimeouts {
+        connect: _,
+        request_body: _,
+        response_header: _,
+        request: _,
+        stream_idle: _,
+        tunnel: _,
+    } = timeouts;
+    let RouteLimits { max_body_size: _, rate: _ } = limits;
+}
+
+pub(super) fn cors(cors: &Cors) {
+    let Cors { origins: _, methods: _, headers: _, expose: _, credentials: _, max_age: _ } = cors;
+}
+
+pub(super) fn balance(balance: &Balance) {
+    let Balance { policy, hash_on: _, slow_start: _, zone_aware: _, panic_threshold: _ } = balance;
+    // A strategy only chooses among the app's own targets.
+    let (Policy::P2c
+    | Policy::PeakEwma
+    | Policy::LeastConn
+    | Policy::Random
+    | Policy::RoundRobin
+    | Policy::Maglev
+    | Policy::RingHash
+    | Policy::Rendezvous
+    | Policy::Custom(_)) = policy;
 }

@@ -5,10 +5,10 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use crate::{Target, UpstreamTls, units};
+use crate::{AppSpec, Target, UpstreamTls, units};
 
-/// Access control for an app: by client address, and by the credentials of HTTP requests.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+/// Access control for an app or a route: by client address, and by the credentials of HTTP requests.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Access {
     /// Networks that clients may connect from; empty = all.
@@ -17,7 +17,7 @@ pub struct Access {
     /// Networks whose clients are rejected, even if `allow` lists them.
     #[serde(deserialize_with = "units::networks")]
     pub deny: Vec<IpNet>,
-    /// HTTP Basic authentication. A request must pass each of `basic`, `jwt`, `forward` and `ext_authz` that is set.
+    /// HTTP Basic authentication. A request must pass every method that is set.
     pub basic: Option<Basic>,
     /// JWT authentication.
     pub jwt: Option<Jwt>,
@@ -28,6 +28,50 @@ pub struct Access {
     /// Name of a request signer that the embedding program has registered. It adds headers to requests before they are
     /// forwarded.
     pub signer: Option<String>,
+    pub api_key: Option<ApiKey>,
+    /// On a route: whether the app's `access` applies too.
+    pub inherit: bool,
+}
+
+/// Authentication by a static key in a request header.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ApiKey {
+    /// The accepted keys, one per line: `secret:NAME`, or a file on each node. They are reloaded when they change.
+    pub keys: String,
+    /// Request header that carries the key. In `Authorization` the key follows `Bearer`.
+    pub header: String,
+}
+
+impl Default for ApiKey {
+    fn default() -> Self {
+        Self { keys: String::new(), header: "x-api-key".to_owned() }
+    }
+}
+
+impl Default for Access {
+    fn default() -> Self {
+        Self {
+            allow: Vec::new(),
+            deny: Vec::new(),
+            basic: None,
+            jwt: None,
+            forward: None,
+            ext_authz: None,
+            signer: None,
+            api_key: None,
+            inherit: true,
+        }
+    }
+}
+
+impl AppSpec {
+    /// Returns the `access` table of the app and of each route that has one, with its path in the spec.
+    pub fn access_tables(&self) -> impl Iterator<Item = (String, &Access)> {
+        let routes = self.route.iter().enumerate().filter(|(_, route)| route.access != Access::default());
+        std::iter::once(("access".to_owned(), &self.access))
+            .chain(routes.map(|(index, route)| (format!("route[{index}].access"), &route.access)))
+    }
 }
 
 /// HTTP Basic authentication with user names and passwords (RFC 7617).
@@ -73,6 +117,10 @@ pub struct Jwt {
     /// How long a request may wait for the JWKS.
     #[serde(deserialize_with = "units::duration")]
     pub timeout: Duration,
+    /// Cookie that may carry the JWT instead of the header.
+    pub cookie: Option<String>,
+    /// Claims that a token must have, each with the values of which one is required. Dots select nested claims.
+    pub require: BTreeMap<String, Vec<String>>,
 }
 
 /// A JWT signature algorithm.
@@ -152,6 +200,8 @@ impl Default for Jwt {
             leeway: Duration::from_secs(30),
             refresh: Duration::from_secs(300),
             refresh_floor: Duration::from_secs(10),
+            cookie: None,
+            require: BTreeMap::new(),
             timeout: Duration::from_secs(2),
         }
     }

@@ -1,6 +1,6 @@
 //! Health checks for targets, and probes for whole generations.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
@@ -37,9 +37,11 @@ pub struct Check {
     pub close_sessions: bool,
     /// Payload of the datagram that a `udp` health check sends.
     pub send: String,
-    /// Text that the response to a `udp` health check must contain. If empty, the check also passes without a response,
-    /// unless the target's host reports that the port is unreachable.
+    /// Text that the response must contain: the datagram of a `udp` check, or the first 64 KiB of the body of an `http`
+    /// check. If empty, a `udp` check also passes without a response, unless the port is reported unreachable.
     pub body: String,
+    /// Additional request headers of an `http` health check. A value `secret:NAME` expands to that secret of the fleet.
+    pub headers: BTreeMap<String, String>,
 }
 
 /// Kind of a health check.
@@ -135,6 +137,7 @@ impl Default for Check {
             service: String::new(),
             close_sessions: false,
             send: String::new(),
+            headers: BTreeMap::new(),
             body: String::new(),
         }
     }
@@ -159,5 +162,20 @@ impl Default for Probe {
             rise: 1,
             fall: 3,
         }
+    }
+}
+
+impl Check {
+    /// Returns the names of the fields that are set and apply only to HTTP checks.
+    pub(crate) fn http_fields(&self) -> impl Iterator<Item = &'static str> {
+        let default = Check::default();
+        [
+            ("path", self.path != default.path),
+            ("host", self.host.is_some()),
+            ("expect", self.expect != default.expect),
+            ("headers", !self.headers.is_empty()),
+        ]
+        .into_iter()
+        .filter_map(|(name, is_set)| is_set.then_some(name))
     }
 }

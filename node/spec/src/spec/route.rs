@@ -1,17 +1,21 @@
 //! Routes: their match conditions and actions.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{borrow::Cow, collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{HashOn, units};
+use crate::{
+    Access, Compression, Cors, HashOn, Override, Retry, RouteLimits, RouteTimeouts, TextPart,
+    serde_impls::MatchTable, split_at_groups, units,
+};
 
 /// A route. Its action is one of `pool`, `split`, `respond` and `redirect`; without any of them, requests go to the
 /// pool `default`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Route {
-    /// Name of the route, for metrics and commands.
+    /// Name of the route, for metrics and logs; empty = unnamed, see [`Route::label`].
+    #[serde(default)]
     pub name: String,
     /// Conditions that a request must meet to match the route; written as `match`.
     #[serde(default, rename = "match")]
@@ -49,18 +53,64 @@ pub struct Route {
     /// Whether the route also accepts CONNECT requests (HTTP/1.1), which open a tunnel to the selected target.
     #[serde(default)]
     pub connect: bool,
+    /// Access control that applies in addition to the app's, unless it sets `inherit = false`.
+    #[serde(default)]
+    pub access: Access,
+    #[serde(default)]
+    pub limits: RouteLimits,
+    #[serde(default)]
+    pub timeouts: RouteTimeouts,
+    /// Retry policy; `None` = that of the app.
+    #[serde(default)]
+    pub retry: Option<Retry>,
+    #[serde(default)]
+    pub cors: Override<Cors>,
+    #[serde(default)]
+    pub compression: Override<Compression>,
+    /// `Some(false)`: the route's requests are neither written to the access log nor traced.
+    #[serde(default)]
+    pub log: Option<bool>,
+}
+
+impl Route {
+    /// Returns the name that metrics and logs show for the route at `index`: its own, or `route-1` for the first, and so on.
+    pub fn label(&self, index: usize) -> Cow<'_, str> {
+        if self.name.is_empty() { format!("route-{}", index + 1).into() } else { self.name.as_str().into() }
+    }
+
+    /// Whether a request header value or the redirect path refers to a capture group of `match.path_regex`.
+    pub fn uses_capture_groups(&self) -> bool {
+        let HeaderEdits { set, add, remove: _ } = &self.request_headers;
+        let redirect = self.redirect.as_ref().and_then(|redirect| redirect.path.as_ref());
+        set.values().chain(add.values()).chain(redirect).any(|text| self.without_groups(text) != *text)
+    }
+
+    /// Returns `text` without its references to the capture groups of `match.path_regex`.
+    pub(crate) fn without_groups<'a>(&self, text: &'a str) -> Cow<'a, str> {
+        let pattern = self.matches.path_regex.as_ref().filter(|_| text.contains('$'));
+        let Some(Ok(pattern)) = pattern.map(|pattern| crate::validate::compile_pattern(pattern)) else {
+            return text.into();
+        };
+        let literal = |part| match part {
+            TextPart::Literal(text) => text,
+            TextPart::Group(_) => "",
+        };
+        split_at_groups(text, &pattern).into_iter().map(literal).collect::<String>().into()
+    }
 }
 
 /// Match conditions of a route. A request must meet all that are set; an empty match accepts every request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[serde(from = "MatchTable")]
 pub struct Match {
     /// Host names; `*.example.com` matches every name below `example.com`.
     pub host: Vec<String>,
     /// The exact request path that the route matches.
     pub path: Option<String>,
-    /// Path prefix, matched on segment boundaries.
+    /// Path prefix, matched on segment boundaries. If the spec has a list of prefixes, this is the first.
     pub path_prefix: Option<String>,
+    /// The other prefixes of a list in `path_prefix`. A request must match any one of them.
+    pub other_path_prefixes: Vec<String>,
     /// Regular expression that must match anywhere in the path, unless it is anchored. It has the syntax of the `regex`
     /// crate and works on bytes.
     pub path_regex: Option<String>,
@@ -73,6 +123,12 @@ pub struct Match {
     /// Condition as a CEL expression over `request.method`, `request.path`, `request.host`, `request.headers`,
     /// `request.query` and `source.ip`. A request for which it cannot be evaluated does not match.
     pub expr: Option<String>,
+}
+
+impl Match {
+    pub fn path_prefixes(&self) -> impl Iterator<Item = &String> {
+        self.path_prefix.iter().chain(&self.other_path_prefixes)
+    }
 }
 
 /// Condition on a header or query parameter, written as the exact value or as a table with one of `exact`, `present`
@@ -121,7 +177,7 @@ pub struct Redirect {
     pub scheme: Option<Scheme>,
     pub host: Option<String>,
     pub port: Option<u16>,
-    /// Path that replaces the whole path of the request.
+    /// Path that replaces the whole path of the request. `$1` expands to the first capture group of `match.path_regex`.
     pub path: Option<String>,
 }
 
@@ -143,6 +199,8 @@ pub struct Rewrite {
     pub regex: Option<String>,
     /// Replacement for the match of `regex`. `$1` expands to the first capture group; empty: the match is removed.
     pub replace: String,
+    /// Whether the prefixes and `upstream.host` are mapped back in the `Location` and `Set-Cookie` headers of responses.
+    pub reverse: bool,
 }
 
 /// Header changes: `set` replaces headers of the same name, `add` keeps them. In request header values, `{client_ip}`,
@@ -163,6 +221,9 @@ pub const REQUEST_PLACEHOLDERS: [&str; 5] = ["{client_ip}", "{host}", "{method}"
 pub const CLIENT_CERT_PLACEHOLDERS: [&str; 3] =
     ["{client_cert_subject}", "{client_cert_san}", "{client_cert_fingerprint}"];
 
+/// The start of a header value placeholder for a claim of the verified JWT, such as `{claim.sub}`.
+pub const CLAIM_PLACEHOLDER_PREFIX: &str = "{claim.";
+
 /// Header changes for all responses of an app. A route's own changes are applied after these.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -170,6 +231,10 @@ pub struct ResponseHeaders {
     /// The `max-age` of the `Strict-Transport-Security` header (RFC 6797); zero = the header is not sent.
     #[serde(deserialize_with = "units::duration")]
     pub hsts: Duration,
+    /// Whether `Strict-Transport-Security` has the directive `includeSubDomains`.
+    pub hsts_subdomains: bool,
+    /// Whether `Strict-Transport-Security` has the directive `preload`, which consents to browsers' preload lists.
+    pub hsts_preload: bool,
     /// Whether to add security headers that disable MIME sniffing, forbid framing by other sites, and restrict the
     /// referrer that other sites receive.
     pub security: bool,

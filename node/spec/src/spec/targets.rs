@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::units;
+use crate::{Breaker, Check, Outlier, Override, PoolUpstream, units};
 
 /// A target of a pool, written as `"host:port"` or a table.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -40,12 +40,24 @@ impl Target {
     }
 }
 
-/// A named group of targets, for routes.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
+/// A named group of targets, for routes. Settings that it leaves out are those of the app.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct Pool {
-    #[serde(default)]
     pub targets: Vec<Target>,
+    pub resolve: Option<Resolve>,
+    pub balance: Option<Balance>,
+    pub check: Option<Check>,
+    pub outlier: Option<Outlier>,
+    pub breaker: Override<Breaker>,
+    pub upstream: PoolUpstream,
+}
+
+impl Pool {
+    /// Whether the pool overrides any setting of the app.
+    pub fn has_overrides(&self) -> bool {
+        *self != Pool { targets: self.targets.clone(), ..Pool::default() }
+    }
 }
 
 /// How the host names of targets are resolved.

@@ -24,6 +24,39 @@ pub struct UpstreamOptions {
     pub protocol: UpstreamProtocol,
     /// TLS for connections to targets; `None` = unencrypted.
     pub tls: Option<UpstreamTls>,
+    pub host: UpstreamHost,
+}
+
+/// The `Host` header of requests to targets, written as `"client"`, `"target"` or a host with an optional port.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "String", into = "String")]
+pub enum UpstreamHost {
+    /// The `Host` header that the client sent.
+    #[default]
+    Client,
+    /// The address of the pool's targets as the spec has it, which must be the same for all of them.
+    Target,
+    Literal(String),
+}
+
+impl From<String> for UpstreamHost {
+    fn from(text: String) -> Self {
+        match text.as_str() {
+            "client" => Self::Client,
+            "target" => Self::Target,
+            _ => Self::Literal(text),
+        }
+    }
+}
+
+impl From<UpstreamHost> for String {
+    fn from(host: UpstreamHost) -> Self {
+        match host {
+            UpstreamHost::Client => "client".to_owned(),
+            UpstreamHost::Target => "target".to_owned(),
+            UpstreamHost::Literal(text) => text,
+        }
+    }
 }
 
 /// Version of HTTP for requests to targets.
@@ -103,6 +136,7 @@ impl Default for UpstreamOptions {
             send_proxy: SendProxy::Off,
             protocol: UpstreamProtocol::Auto,
             tls: None,
+            host: UpstreamHost::Client,
         }
     }
 }

@@ -2,10 +2,14 @@
 
 use std::time::Duration;
 
-use super::{Findings, MAX_DURATION, MIN_DURATION, balance::is_token, validate_targets};
+use super::{
+    Findings, MAX_DURATION, MIN_DURATION, balance::is_token, upstream::validate_verification,
+    validate_targets,
+};
 use crate::{
-    Access, AppSpec, Basic, ExtAuthz, ForwardAuth, Jwt, Protocol, Target,
+    Access, ApiKey, AppSpec, Basic, ExtAuthz, ForwardAuth, Jwt, Protocol, Target,
     diagnostic::{CONTRADICTION, MISSING, WRONG_VALUE},
+    resource::SECRET_PREFIX,
     secret::NOT_BCRYPT_MESSAGE,
 };
 
@@ -13,7 +17,26 @@ use crate::{
 const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
-    let Access { allow: _, deny: _, basic, jwt, forward, ext_authz, signer } = &spec.access;
+    let has_tcp = spec.listen.iter().any(|listen| listen.protocol != Protocol::Http);
+    validate_table(&spec.access, spec, findings);
+    if !spec.access.inherit {
+        findings.add("access.inherit", CONTRADICTION, "`inherit` applies only to the `access` of a route");
+    }
+    for (index, route) in spec.route.iter().enumerate().filter(|(_, route)| route.access != Access::default())
+    {
+        if has_tcp {
+            let message = "routes apply only to HTTP requests, so clients of this app's non-HTTP port would bypass this";
+            findings.add(&format!("route[{index}].access"), CONTRADICTION, message);
+        } else {
+            findings.nested(&format!("route[{index}]."), |findings| {
+                validate_table(&route.access, spec, findings)
+            });
+        }
+    }
+}
+
+fn validate_table(access: &Access, spec: &AppSpec, findings: &mut Findings) {
+    let Access { allow: _, deny: _, basic, jwt, forward, ext_authz, signer, api_key, inherit: _ } = access;
     let has_tcp = spec.listen.iter().any(|listen| listen.protocol != Protocol::Http);
     for (name, is_set) in [
         ("basic", basic.is_some()),
@@ -21,6 +44,7 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
         ("forward", forward.is_some()),
         ("ext_authz", ext_authz.is_some()),
         ("signer", signer.is_some()),
+        ("api_key", api_key.is_some()),
     ] {
         if is_set && has_tcp {
             let message = "this setting applies only to HTTP requests, so clients of this app's non-HTTP port would bypass it";
@@ -33,7 +57,27 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
     if let Some(jwt) = jwt {
         self::jwt(jwt, findings);
     }
-    if let Some(ForwardAuth { targets, path, copy, timeout, tls: _ }) = forward {
+    if let Some(ApiKey { keys, header }) = api_key {
+        if keys.is_empty() {
+            findings
+                .add("access.api_key", MISSING, "`keys` is required")
+                .help("add `keys = \"secret:NAME\"`, a secret with one key per line");
+        } else if !keys.starts_with(SECRET_PREFIX) && !keys.starts_with('/') {
+            // The value is not quoted, because it may be a key.
+            findings
+                .add("access.api_key.keys", WRONG_VALUE, "`keys` must be `secret:NAME` or an absolute path")
+                .help("store the keys with `flotilla secret put NAME`; do not put them in a spec");
+        }
+        if !is_token(header) {
+            findings.add(
+                "access.api_key.header",
+                WRONG_VALUE,
+                format!("`{header}` is not a valid header name"),
+            );
+        }
+    }
+    if let Some(ForwardAuth { targets, path, copy, timeout, tls }) = forward {
+        validate_verification("access.forward.tls", tls.as_ref(), findings);
         validate_auth_service("access.forward", targets, *timeout, findings);
         if !path.starts_with('/') || path.bytes().any(|byte| !byte.is_ascii_graphic()) {
             findings.add(
@@ -47,7 +91,8 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
             findings.add(&format!("access.forward.copy[{index}]"), WRONG_VALUE, message);
         }
     }
-    if let Some(ExtAuthz { targets, timeout, tls: _ }) = ext_authz {
+    if let Some(ExtAuthz { targets, timeout, tls }) = ext_authz {
+        validate_verification("access.ext_authz.tls", tls.as_ref(), findings);
         validate_auth_service("access.ext_authz", targets, *timeout, findings);
     }
 }
@@ -90,7 +135,16 @@ fn jwt(jwt: &Jwt, findings: &mut Findings) {
         refresh,
         refresh_floor,
         timeout,
+        cookie,
+        require,
     } = jwt;
+    if let Some(name) = cookie.as_ref().filter(|name| !is_token(name)) {
+        findings.add("access.jwt.cookie", WRONG_VALUE, format!("`{name}` is not a valid cookie name"));
+    }
+    for (claim, _) in require.iter().filter(|(_, values)| values.is_empty()) {
+        let message = format!("no value of `{claim}` is accepted, so every token would be rejected");
+        findings.add(&format!("access.jwt.require.{claim}"), MISSING, message);
+    }
     let second = Duration::from_secs(1);
     findings.check_duration("access.jwt.timeout", *timeout, MIN_DURATION..=MAX_TIMEOUT);
     findings.check_duration("access.jwt.refresh", *refresh, second..=MAX_DURATION);

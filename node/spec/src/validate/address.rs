@@ -162,6 +162,15 @@ pub(super) fn is_host_name(host: &str) -> bool {
     name.len() <= 253 && name.split('.').all(is_label)
 }
 
+/// Whether the text is a host with an optional port, as in a `Host` header (RFC 9110 §7.2).
+pub(super) fn is_authority(text: &str) -> bool {
+    let with_port = text.rsplit_once(':').filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()));
+    match with_port {
+        Some((host, port)) => port.parse::<u16>().is_ok() && is_host(host),
+        None => is_host(text),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

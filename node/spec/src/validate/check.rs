@@ -15,7 +15,7 @@ pub(super) const MAX_THRESHOLD: u32 = 100;
 /// Largest payload of a UDP check or its expected response, in bytes. This size is not fragmented on any network.
 const MAX_TEXT_BYTES: usize = 1_200;
 
-pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
+pub(super) fn validate(spec: &AppSpec, check: &Check, findings: &mut Findings) {
     let Check {
         kind,
         path,
@@ -30,7 +30,8 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
         close_sessions,
         send,
         body,
-    } = &spec.check;
+        headers,
+    } = check;
     findings.check_duration("check.interval", *interval, MIN_INTERVAL..=MAX_INTERVAL);
     findings.check_duration("check.timeout", *timeout, Duration::from_millis(1)..=MAX_INTERVAL);
     findings.check_range("check.rise", *rise, 1..=MAX_THRESHOLD);
@@ -48,13 +49,20 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
         findings.add("check.close_sessions", CONTRADICTION, message);
     }
     let is_udp = *kind == CheckKind::Udp || *kind == CheckKind::Auto && spec.is_udp();
+    if !send.is_empty() && !is_udp {
+        findings
+            .add("check.send", CONTRADICTION, "`check.send` applies only to UDP checks")
+            .help("write `type = \"udp\"` in the check");
+    }
+    if !body.is_empty() && !is_udp && *kind != CheckKind::Http {
+        findings
+            .add("check.body", CONTRADICTION, "`check.body` applies only to HTTP and UDP checks")
+            .help("write `type = \"http\"` or `type = \"udp\"` in the check");
+    }
+    for (name, value) in headers {
+        super::route::validate_header(&format!("check.headers.{name}"), name, value, findings);
+    }
     for (name, text) in [("send", send), ("body", body)] {
-        if !text.is_empty() && !is_udp {
-            let message = format!("`check.{name}` applies only to UDP checks");
-            findings
-                .add(&format!("check.{name}"), CONTRADICTION, message)
-                .help("write `type = \"udp\"` in the check");
-        }
         if text.len() > MAX_TEXT_BYTES {
             let message =
                 format!("`check.{name}` is {} bytes long; the limit is {MAX_TEXT_BYTES}", text.len());
@@ -64,18 +72,11 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
     match kind {
         CheckKind::Http => validate_http("check", path, host.as_deref(), expect, findings),
         CheckKind::Auto | CheckKind::Tcp | CheckKind::Udp | CheckKind::Grpc | CheckKind::None => {
-            let default = Check::default();
-            for (field, is_set) in [
-                ("path", *path != default.path),
-                ("host", host.is_some()),
-                ("expect", *expect != default.expect),
-            ] {
-                if is_set {
-                    let message = format!("`check.{field}` applies only to HTTP checks");
-                    findings
-                        .add(&format!("check.{field}"), CONTRADICTION, message)
-                        .help("write `type = \"http\"` in the check");
-                }
+            for field in check.http_fields() {
+                let message = format!("`check.{field}` applies only to HTTP checks");
+                findings
+                    .add(&format!("check.{field}"), CONTRADICTION, message)
+                    .help("write `type = \"http\"` in the check");
             }
         }
     }

@@ -31,6 +31,17 @@ impl Findings {
         ViolationBuilder(self.0.last_mut().expect("a violation was just pushed"))
     }
 
+    /// Runs checks that were written for a table of the app on a route's or pool's table, whose paths start with
+    /// `prefix`. Errors that the app's own tables already have are not repeated.
+    pub(super) fn nested(&mut self, prefix: &str, check: impl FnOnce(&mut Findings)) {
+        let mut inner = Findings::default();
+        check(&mut inner);
+        inner.0.retain(|violation| !self.0.contains(violation));
+        let prefixed =
+            |violation: Violation| Violation { path: format!("{prefix}{}", violation.path), ..violation };
+        self.0.extend(inner.0.into_iter().map(prefixed));
+    }
+
     pub(super) fn check_range<N: PartialOrd + Display>(
         &mut self,
         path: &str,

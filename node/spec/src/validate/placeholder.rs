@@ -4,7 +4,8 @@
 
 use super::{Findings, Violation};
 use crate::{
-    AppSpec, CLIENT_CERT_PLACEHOLDERS, REQUEST_PLACEHOLDERS, decode::similarity, diagnostic::UNKNOWN_NAME,
+    AppSpec, CLAIM_PLACEHOLDER_PREFIX, CLIENT_CERT_PLACEHOLDERS, HeaderEdits, REQUEST_PLACEHOLDERS,
+    decode::similarity, diagnostic::UNKNOWN_NAME,
 };
 
 /// The nginx, Caddy and HAProxy variable names that correspond to the spec's header placeholders.
@@ -50,11 +51,20 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
         ("response_headers.set".to_owned(), &all.set, TextContext::ResponseHeader),
         ("response_headers.add".to_owned(), &all.add, TextContext::ResponseHeader),
     ];
+    let has_jwt = spec.access_tables().any(|(_, access)| access.jwt.is_some());
+    for (path, value) in values("request_headers", &spec.request_headers) {
+        check_request_header(&path, value, has_jwt, findings);
+    }
     for (index, route) in spec.route.iter().enumerate() {
         let at = |field: &str| format!("route[{index}].{field}");
+        let has_jwt = route.access.jwt.is_some() || route.access.inherit && spec.access.jwt.is_some();
+        for (path, value) in values(&at("request_headers"), &route.request_headers) {
+            check_request_header(&path, &route.without_groups(value), has_jwt, findings);
+        }
+        if let Some(path) = route.redirect.as_ref().and_then(|redirect| redirect.path.as_ref()) {
+            check(&at("redirect.path"), &route.without_groups(path), TextContext::Path, findings);
+        }
         headers.extend([
-            (at("request_headers.set"), &route.request_headers.set, TextContext::RequestHeader),
-            (at("request_headers.add"), &route.request_headers.add, TextContext::RequestHeader),
             (at("response_headers.set"), &route.response_headers.set, TextContext::ResponseHeader),
             (at("response_headers.add"), &route.response_headers.add, TextContext::ResponseHeader),
         ]);
@@ -65,7 +75,6 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
                 .map(|respond| (at("respond.headers"), &respond.headers, TextContext::ResponseHeader)),
         );
         for (field, text) in [
-            ("redirect.path", route.redirect.as_ref().and_then(|redirect| redirect.path.as_ref())),
             ("rewrite.strip_prefix", route.rewrite.strip_prefix.as_ref()),
             ("rewrite.add_prefix", route.rewrite.add_prefix.as_ref()),
         ] {
@@ -83,6 +92,24 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
     }
 }
 
+/// Returns the values that header changes set or add, each with its path in the spec.
+fn values<'a>(path: &str, edits: &'a HeaderEdits) -> Vec<(String, &'a str)> {
+    let all = [("set", &edits.set), ("add", &edits.add)].into_iter();
+    all.flat_map(|(kind, values)| {
+        values.iter().map(move |(name, value)| (format!("{path}.{kind}.{name}"), value.as_str()))
+    })
+    .collect()
+}
+
+fn check_request_header(path: &str, value: &str, has_jwt: bool, findings: &mut Findings) {
+    if value.contains(CLAIM_PLACEHOLDER_PREFIX) && !has_jwt {
+        findings
+            .add(path, UNKNOWN_NAME, "claims come from a verified JWT, but no `access.jwt` applies here")
+            .help("add `access.jwt` to the app or the route");
+    }
+    check(path, value, TextContext::RequestHeader, findings);
+}
+
 fn check(path: &str, text: &str, context: TextContext, findings: &mut Findings) {
     let braced = text.match_indices('{').filter_map(|(at, _)| {
         let (name, _) = text[at + 1..].split_once('}')?;
@@ -91,6 +118,7 @@ fn check(path: &str, text: &str, context: TextContext, findings: &mut Findings) 
         let is_reported = match context {
             // `variables` finds these.
             _ if text[..at].ends_with('$') => false,
+            TextContext::RequestHeader if written.starts_with(CLAIM_PLACEHOLDER_PREFIX) => false,
             TextContext::RequestHeader => {
                 !placeholders().any(|placeholder| placeholder == written) && (is_known || is_name(name))
             }
@@ -112,7 +140,7 @@ fn check(path: &str, text: &str, context: TextContext, findings: &mut Findings) 
         let (message, help) = match context {
             _ if is_group_number(name) => (
                 format!("`{written}` refers to a capture group, but nothing is captured here"),
-                "groups are expanded only in `rewrite.replace`, from `rewrite.regex`".to_owned(),
+                "groups of `match.path_regex` expand in `redirect.path` and `request_headers`, and those of `rewrite.regex` in `rewrite.replace`".to_owned(),
             ),
             TextContext::RequestHeader => (
                 format!("unknown placeholder `{written}`"),

@@ -34,17 +34,17 @@ pub(super) fn concurrency_limits(pending_timeout: Duration, soft: u32, hard: u32
     }
 }
 
-pub(super) fn rate_limit(rate: Option<&Rate>, findings: &mut Findings) {
-    let Some(Rate { key, per_second, per, burst, max_keys }) = rate else { return };
-    findings.check_range("limits.rate.per_second", *per_second, 1..=MAX_RATE);
-    findings.check_duration("limits.rate.per", *per, Duration::from_secs(1)..=MAX_WINDOW);
-    findings.check_range("limits.rate.burst", *burst, 0..=MAX_RATE);
-    findings.check_range("limits.rate.max_keys", *max_keys, 1..=MAX_RATE_KEYS);
+pub(super) fn rate_limit(path: &str, rate: &Rate, findings: &mut Findings) {
+    let Rate { key, per_second, per, burst, max_keys } = rate;
+    findings.check_range(&format!("{path}.per_second"), *per_second, 1..=MAX_RATE);
+    findings.check_duration(&format!("{path}.per"), *per, Duration::from_secs(1)..=MAX_WINDOW);
+    findings.check_range(&format!("{path}.burst"), *burst, 0..=MAX_RATE);
+    findings.check_range(&format!("{path}.max_keys"), *max_keys, 1..=MAX_RATE_KEYS);
     if let RateKey::Header(name) = key
         && !is_token(name)
     {
         let message = format!("`{name}` is not a valid header name");
-        findings.add("limits.rate.key", WRONG_VALUE, message);
+        findings.add(&format!("{path}.key"), WRONG_VALUE, message);
     }
 }
 

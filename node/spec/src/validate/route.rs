@@ -16,12 +16,17 @@ use crate::{
 
 mod actions;
 mod cel_expr;
+mod policy;
+
+pub(super) use actions::validate_header;
 
 /// Largest number of routes. Each is a metric label value, and they are matched in order.
 const MAX_ROUTES: usize = 1_000;
 /// Maximum number of regular expressions in an app's routes. Each is compiled, and evaluated for every request that
 /// reaches its route.
 const MAX_PATTERNS: usize = 200;
+/// Largest number of path prefixes in one route.
+const MAX_PREFIXES: usize = 100;
 const MAX_PATTERN_BYTES: usize = 1024;
 const MAX_PROGRAM_BYTES: usize = 128 * 1024;
 /// Largest body of a mirrored request, in bytes.
@@ -46,12 +51,13 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
     let mut names = BTreeSet::new();
     let mut patterns = 0;
     for (index, route) in routes.iter().enumerate() {
-        let Route { name, matches, timeout, rewrite, .. } = route;
+        let Route { matches, timeout, rewrite, .. } = route;
+        let name = route.label(index);
         let path = format!("route[{index}]");
-        if !names.insert(name) {
+        if !names.insert(name.clone()) {
             findings.add(&format!("{path}.name"), DUPLICATE, format!("another route is named `{name}` too"));
         }
-        if !is_route_name(name) {
+        if !is_route_name(&name) {
             let message = format!("`{name}` is not a route name: 1 to 63 of a-z, 0-9, `-` and `_`");
             findings.add(&format!("{path}.name"), WRONG_VALUE, message);
         }
@@ -65,6 +71,7 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
         patterns += validate_match(&format!("{path}.match"), matches, findings)
             + usize::from(rewrite.regex.is_some());
         actions::validate(&path, route, findings);
+        policy::validate(&path, route, spec, findings);
     }
     if patterns > MAX_PATTERNS {
         let message =
@@ -175,7 +182,11 @@ fn validate_connect(path: &str, route: &Route, spec: &AppSpec, findings: &mut Fi
             .add(&path, CONTRADICTION, "`match.methods` does not include CONNECT, so `connect` has no effect")
             .help("write `methods = [\"CONNECT\"]`, or leave `methods` or `connect` out");
     }
-    if spec.upstream.protocol == UpstreamProtocol::Http2 {
+    let is_used = |name: &str| match route.split.is_empty() {
+        true => route.pool.as_deref().unwrap_or(DEFAULT_POOL) == name,
+        false => route.split.contains_key(name),
+    };
+    if spec.pools().any(|pool| is_used(pool.name) && pool.upstream.protocol == UpstreamProtocol::Http2) {
         findings
             .add(&path, CONTRADICTION, "CONNECT is not supported with HTTP/2 to targets")
             .help("write `upstream.protocol = \"http1\"`");
@@ -196,15 +207,30 @@ fn check_pool_exists(path: &str, pool: &str, spec: &AppSpec, findings: &mut Find
 
 /// Checks the conditions of a route, and returns how many regular expressions they contain.
 fn validate_match(path: &str, matches: &Match, findings: &mut Findings) -> usize {
-    let Match { host, path: exact, path_prefix, path_regex, methods, headers, query, expr } = matches;
+    let Match {
+        host,
+        path: exact,
+        path_prefix,
+        other_path_prefixes,
+        path_regex,
+        methods,
+        headers,
+        query,
+        expr,
+    } = matches;
     for (index, host) in host.iter().enumerate() {
         if !is_host_pattern(host) {
             let message = format!("`{host}` is not a host name");
             findings.add(&format!("{path}.host[{index}]"), WRONG_VALUE, message).help(&host_hint(host));
         }
     }
-    for (field, value) in [("path", exact), ("path_prefix", path_prefix)] {
-        let Some(value) = value else { continue };
+    findings.check_range(&format!("{path}.path_prefix"), matches.path_prefixes().count(), 0..=MAX_PREFIXES);
+    let prefixes =
+        matches.path_prefixes().enumerate().map(|(index, prefix)| match other_path_prefixes.is_empty() {
+            true => ("path_prefix".to_owned(), prefix),
+            false => (format!("path_prefix[{index}]"), prefix),
+        });
+    for (field, value) in exact.iter().map(|exact| ("path".to_owned(), exact)).chain(prefixes) {
         let query = value.contains('?').then_some("it must not contain a query (`?`)");
         let field_path = format!("{path}.{field}");
         if let Some(reason) = path_error(value).or(query) {
@@ -332,7 +358,7 @@ fn validate_regex(path: &str, pattern: &str, findings: &mut Findings) {
     }
 }
 
-pub(super) fn compile_pattern(pattern: &str) -> Result<regex::bytes::Regex, regex::Error> {
+pub(crate) fn compile_pattern(pattern: &str) -> Result<regex::bytes::Regex, regex::Error> {
     regex::bytes::RegexBuilder::new(pattern)
         .unicode(false)
         .size_limit(MAX_PROGRAM_BYTES)

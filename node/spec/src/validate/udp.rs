@@ -2,7 +2,7 @@
 
 use super::Findings;
 use crate::{
-    AppSpec, Listen, Protocol, ProxyMode, SendProxy, SocketOptions,
+    AppSpec, Listen, Protocol, ProxyMode, SendProxy, SocketOptions, UpstreamOptions,
     diagnostic::{CONTRADICTION, NOT_SUPPORTED, TOO_LARGE},
 };
 
@@ -39,16 +39,6 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
             }
         }
     }
-    if spec.upstream.tls.as_ref().is_some_and(|tls| tls.enabled) {
-        let message = "this app has a UDP port, which does not support TLS to targets";
-        findings
-            .add("upstream.tls", NOT_SUPPORTED, message)
-            .help("split it into two apps: one for the UDP port, and one for the others");
-    }
-    if spec.upstream.send_proxy != SendProxy::Off {
-        let message = "this app has a UDP port, which does not support sending PROXY headers";
-        findings.add("upstream.send_proxy", NOT_SUPPORTED, message);
-    }
     let has_http = spec.listen.iter().any(|listen| listen.protocol == Protocol::Http);
     if !spec.route.is_empty() && !has_http {
         let message =
@@ -56,6 +46,22 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
         findings
             .add("route", CONTRADICTION, message)
             .help("split it into two apps: one for the UDP port, and one with the routes");
+    }
+}
+
+pub(super) fn validate_upstream(listen: &[Listen], upstream: &UpstreamOptions, findings: &mut Findings) {
+    if !listen.iter().any(|listen| listen.protocol == Protocol::Udp) {
+        return;
+    }
+    if upstream.tls.as_ref().is_some_and(|tls| tls.enabled) {
+        let message = "this app has a UDP port, which does not support TLS to targets";
+        findings
+            .add("upstream.tls", NOT_SUPPORTED, message)
+            .help("split it into two apps: one for the UDP port, and one for the others");
+    }
+    if upstream.send_proxy != SendProxy::Off {
+        let message = "this app has a UDP port, which does not support sending PROXY headers";
+        findings.add("upstream.send_proxy", NOT_SUPPORTED, message);
     }
 }
 

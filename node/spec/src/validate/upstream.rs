@@ -1,16 +1,20 @@
 //! Checks the protocol and the TLS settings for connections to targets.
 
-use super::{Findings, address::is_host_name};
+use super::{
+    Findings,
+    address::{is_authority, is_host_name},
+};
 use crate::{
-    AppSpec, CheckKind, Protocol, SendProxy, UpstreamProtocol,
+    CheckKind, Listen, PoolSettings, Protocol, SendProxy, Target, UpstreamHost, UpstreamProtocol,
+    UpstreamTls,
     diagnostic::{CONTRADICTION, MISSING, NOT_SUPPORTED, WRONG_VALUE},
 };
 
-pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
-    let AppSpec { upstream, listen, check, .. } = spec;
+pub(super) fn validate(listen: &[Listen], pool: &PoolSettings<'_>, findings: &mut Findings) {
+    let PoolSettings { upstream, check, .. } = pool;
     let has = |protocol: Protocol| listen.iter().any(|listen| listen.protocol == protocol);
-    let targets = || spec.targets.iter().chain(spec.pool.values().flat_map(|pool| &pool.targets));
-    let is_unix_socket = |target: &crate::Target| target.address.starts_with("unix:");
+    let targets = || pool.targets.iter();
+    let is_unix_socket = |target: &Target| target.address.starts_with("unix:");
     if check.port.is_some() && targets().any(is_unix_socket) {
         findings
             .add("check.port", CONTRADICTION, "a target is a Unix socket, which has no port to check")
@@ -25,25 +29,18 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
             )
             .help("leave it out: a request whose target fails can be retried, see `retry`");
     }
-    for (path, tls) in [
-        ("upstream.tls", upstream.tls.as_ref()),
-        ("access.forward.tls", spec.access.forward.as_ref().and_then(|service| service.tls.as_ref())),
-        ("access.ext_authz.tls", spec.access.ext_authz.as_ref().and_then(|service| service.tls.as_ref())),
-    ] {
-        if tls.is_some_and(|tls| tls.insecure_accept_any_certificate && tls.ca.is_some()) {
-            findings
-                .add(
-                    &format!("{path}.ca"),
-                    CONTRADICTION,
-                    "`ca` has no effect while certificate verification is disabled",
-                )
-                .help("remove `insecure_accept_any_certificate`: with `ca`, certificates can be verified");
-        }
+    validate_verification("upstream.tls", upstream.tls.as_ref(), findings);
+    validate_host(pool, findings);
+    if upstream.host != UpstreamHost::Client && !listen.is_empty() && !has(Protocol::Http) {
+        findings.add(
+            "upstream.host",
+            CONTRADICTION,
+            "`host` applies to HTTP requests, but this app has no HTTP port",
+        );
     }
     let tls = upstream.tls.as_ref().filter(|tls| tls.enabled);
     if let Some(tls) = tls {
-        let is_discovered =
-            |target: &crate::Target| target.address.starts_with("srv:") || target.source().is_some();
+        let is_discovered = |target: &Target| target.address.starts_with("srv:") || target.source().is_some();
         if tls.server_name.is_none() && targets().any(is_discovered) {
             findings
                 .add(
@@ -98,5 +95,39 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
                 .add("upstream.protocol", CONTRADICTION, "HTTP health checks use HTTP/1.1, not HTTP/2")
                 .help("write `check = \"tcp\"`, or `protocol = \"auto\"` with TLS");
         }
+    }
+}
+
+pub(super) fn validate_verification(path: &str, tls: Option<&UpstreamTls>, findings: &mut Findings) {
+    if tls.is_some_and(|tls| tls.insecure_accept_any_certificate && tls.ca.is_some()) {
+        findings
+            .add(
+                &format!("{path}.ca"),
+                CONTRADICTION,
+                "`ca` has no effect while certificate verification is disabled",
+            )
+            .help("remove `insecure_accept_any_certificate`: with `ca`, certificates can be verified");
+    }
+}
+
+fn validate_host(pool: &PoolSettings<'_>, findings: &mut Findings) {
+    const HINT: &str = "write the value of the header instead, such as `host = \"shop.internal\"`";
+    let Some(host) = pool.host_header() else { return };
+    if pool.upstream.host != UpstreamHost::Target {
+        if !is_authority(host) {
+            findings
+                .add("upstream.host", WRONG_VALUE, format!("`{host}` is not a host with an optional port"))
+                .help("write \"client\", \"target\", or a value such as \"shop.internal:8080\"");
+        }
+    } else if let Some(other) = pool.targets.iter().find(|target| pool.authority(target) != host) {
+        let message = format!(
+            "`host = \"target\"` needs one host for the whole pool, but pool `{}` has `{host}` and `{}`",
+            pool.name, other.address
+        );
+        findings.add("upstream.host", NOT_SUPPORTED, message).help(HINT);
+    } else if !is_authority(host) {
+        findings
+            .add("upstream.host", CONTRADICTION, format!("the target `{host}` has no host name"))
+            .help(HINT);
     }
 }

@@ -5,27 +5,42 @@ use flotilla_spec as spec;
 
 use super::{NodeSettings, accepts_any, file, path, upstream_tls};
 
-/// Name of the pool for forward auth. Pool names in a spec cannot contain a colon, so it cannot collide with them.
-const FORWARD_POOL: &str = "access:forward";
-const GRPC_POOL: &str = "access:ext_authz";
+const FORWARD: &str = "forward";
+const EXT_AUTHZ: &str = "ext_authz";
 
-pub(super) fn access(access: &spec::Access, settings: &NodeSettings) -> proxy::AccessConfig {
-    let spec::Access { allow, deny, basic, jwt, forward, ext_authz, signer } = access;
+/// Returns the name of the pool of an auth service. Pool names in a spec cannot contain a colon, so it cannot collide
+/// with them. `route` is the label of the route that uses the service; `None` for the app's.
+fn pool_name(service: &str, route: Option<&str>) -> String {
+    route.map_or_else(|| format!("access:{service}"), |route| format!("access:{service}:{route}"))
+}
+
+/// Translates the `access` of the route with the label `route`, or that of the app.
+pub(super) fn access(
+    access: &spec::Access,
+    settings: &NodeSettings,
+    route: Option<&str>,
+) -> proxy::AccessConfig {
+    let spec::Access { allow, deny, basic, jwt, forward, ext_authz, signer, api_key, inherit: _ } = access;
     proxy::AccessConfig {
         allow: allow.clone(),
         deny: deny.clone(),
         basic: basic.as_ref().map(|basic| self::basic(basic, settings)),
         jwt: jwt.as_ref().map(|jwt| self::jwt(jwt, settings)),
         forward: forward.as_ref().map(|forward| proxy::ForwardAuthConfig {
-            pool: FORWARD_POOL.to_owned(),
+            pool: pool_name(FORWARD, route),
             path: forward.path.clone(),
             copy: forward.copy.iter().map(|name| name.to_ascii_lowercase()).collect(),
             timeout: forward.timeout,
         }),
-        grpc: ext_authz
-            .as_ref()
-            .map(|service| proxy::GrpcAuthConfig { pool: GRPC_POOL.to_owned(), timeout: service.timeout }),
+        grpc: ext_authz.as_ref().map(|service| proxy::GrpcAuthConfig {
+            pool: pool_name(EXT_AUTHZ, route),
+            timeout: service.timeout,
+        }),
         signer: signer.clone(),
+        api_key: api_key.as_ref().map(|spec::ApiKey { keys, header }| proxy::ApiKeyConfig {
+            file: path(keys, settings),
+            header: header.to_ascii_lowercase(),
+        }),
     }
 }
 
@@ -39,16 +54,19 @@ pub(super) fn pools(app: &spec::AppSpec, settings: &NodeSettings) -> Vec<(String
         accepts_any_certificate: accepts_any(tls),
         ..proxy::PoolConfig::default()
     };
-    let spec::Access { forward, ext_authz, .. } = &app.access;
-    let forward = forward
-        .as_ref()
-        .map(|service| (FORWARD_POOL.to_owned(), pool(&service.targets, service.tls.as_ref())));
-    let grpc = ext_authz.as_ref().map(|service| {
-        let pool = pool(&service.targets, service.tls.as_ref());
-        let protocol = proxy::UpstreamProtocol::Http2;
-        (GRPC_POOL.to_owned(), proxy::PoolConfig { protocol, ..pool })
-    });
-    forward.into_iter().chain(grpc).collect()
+    let routes = app.route.iter().enumerate().map(|(index, route)| (&route.access, Some(route.label(index))));
+    let mut pools = Vec::new();
+    for (spec::Access { forward, ext_authz, .. }, route) in routes.chain([(&app.access, None)]) {
+        if let Some(service) = forward {
+            pools.push((pool_name(FORWARD, route.as_deref()), pool(&service.targets, service.tls.as_ref())));
+        }
+        if let Some(service) = ext_authz {
+            let protocol = proxy::UpstreamProtocol::Http2;
+            let config = proxy::PoolConfig { protocol, ..pool(&service.targets, service.tls.as_ref()) };
+            pools.push((pool_name(EXT_AUTHZ, route.as_deref()), config));
+        }
+    }
+    pools
 }
 
 fn basic(basic: &spec::Basic, settings: &NodeSettings) -> proxy::BasicConfig {
@@ -74,5 +92,7 @@ fn jwt(jwt: &spec::Jwt, settings: &NodeSettings) -> proxy::JwtConfig {
         refresh: jwt.refresh,
         refresh_floor: jwt.refresh_floor,
         timeout: jwt.timeout,
+        cookie: jwt.cookie.clone(),
+        require: jwt.require.clone(),
     }
 }

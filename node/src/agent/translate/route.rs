@@ -1,12 +1,11 @@
 //! Translates the routes of a spec into proxy configuration. Performs no I/O.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, mem};
 
 use flotilla_proxy::config as proxy;
 use flotilla_spec as spec;
 
 use super::NodeSettings;
-use crate::security::PREFIX;
 
 /// Response headers that `response_headers.security` adds.
 const SECURITY_HEADERS: [(&str, &str); 3] = [
@@ -19,13 +18,13 @@ const FALLBACK_ROUTE: &str = "app:rest";
 
 /// The routes of an app, with each `secret:NAME` replaced by the path of that secret.
 pub(super) fn routes(app: &spec::AppSpec, settings: &NodeSettings) -> Vec<proxy::RouteConfig> {
-    let mut routes = with_app_headers(app);
-    for value in routes.iter_mut().flat_map(header_values) {
-        if let Some(name) = value.strip_prefix(PREFIX) {
-            // Not `join`, which would drop the directory for a name that starts with `/`.
-            *value = format!("{}/{name}", settings.secrets.display());
-        }
-    }
+    let routes = app
+        .route
+        .iter()
+        .enumerate()
+        .map(|(index, route)| translate(app, route, &route.label(index), settings));
+    let mut routes = with_app_headers(app, routes.collect());
+    routes.iter_mut().flat_map(header_values).for_each(|value| super::resolve_secret(value, settings));
     routes
 }
 
@@ -45,11 +44,12 @@ fn header_values(route: &mut proxy::RouteConfig) -> impl Iterator<Item = &mut St
     edited.chain(fixed).map(|(_, value)| value).chain(matched)
 }
 
-/// Returns the routes of an app, with the app-wide response headers merged into each.
-fn with_app_headers(app: &spec::AppSpec) -> Vec<proxy::RouteConfig> {
-    let mut routes: Vec<_> = app.route.iter().map(translate).collect();
+/// Merges the app-wide header changes into each route.
+fn with_app_headers(app: &spec::AppSpec, mut routes: Vec<proxy::RouteConfig>) -> Vec<proxy::RouteConfig> {
     let has_http = app.listen.iter().any(|listen| listen.protocol == spec::Protocol::Http);
-    if app.response_headers == spec::ResponseHeaders::default() || !has_http {
+    let has_edits = app.response_headers != spec::ResponseHeaders::default()
+        || app.request_headers != spec::HeaderEdits::default();
+    if !has_edits || !has_http {
         return routes;
     }
     if !app.targets.is_empty() || app.pool.contains_key(super::DEFAULT_POOL) {
@@ -68,21 +68,36 @@ fn with_app_headers(app: &spec::AppSpec) -> Vec<proxy::RouteConfig> {
             }
             proxy::RouteTo::Redirect(_) => continue,
         }
-        let own = std::mem::replace(&mut route.response_headers, app_edits.clone());
-        let is_own = |name: &str| own.set.iter().any(|(known, _)| known.eq_ignore_ascii_case(name));
-        route.response_headers.set.retain(|(name, _)| !is_own(name));
-        route.response_headers.set.extend(own.set);
-        route.response_headers.add.extend(own.add);
-        route.response_headers.remove.extend(own.remove);
+        route.request_headers = merge(edits(&app.request_headers), mem::take(&mut route.request_headers));
+        route.response_headers = merge(app_edits.clone(), mem::take(&mut route.response_headers));
     }
     routes
 }
 
+/// Returns header changes with the effect of the app's, followed by the route's own.
+fn merge(mut app: proxy::EditConfig, own: proxy::EditConfig) -> proxy::EditConfig {
+    let is_kept = |(name, _): &(String, String)| {
+        !own.set.iter().map(|(name, _)| name).chain(&own.remove).any(|own| own.eq_ignore_ascii_case(name))
+    };
+    app.set.retain(is_kept);
+    app.add.retain(is_kept);
+    app.set.extend(own.set);
+    app.add.extend(own.add);
+    app.remove.extend(own.remove);
+    app
+}
+
 fn app_header_edits(header_map: &spec::ResponseHeaders) -> proxy::EditConfig {
-    let spec::ResponseHeaders { hsts, security, set, add, remove } = header_map;
+    let spec::ResponseHeaders { hsts, hsts_subdomains, hsts_preload, security, set, add, remove } =
+        header_map;
     let mut all = BTreeMap::new();
     if !hsts.is_zero() {
-        all.insert("strict-transport-security".to_owned(), format!("max-age={}", hsts.as_secs()));
+        let subdomains = if *hsts_subdomains { "; includeSubDomains" } else { "" };
+        let preload = if *hsts_preload { "; preload" } else { "" };
+        all.insert(
+            "strict-transport-security".to_owned(),
+            format!("max-age={}{subdomains}{preload}", hsts.as_secs()),
+        );
     }
     if *security {
         all.extend(SECURITY_HEADERS.map(|(name, value)| (name.to_owned(), value.to_owned())));
@@ -91,25 +106,32 @@ fn app_header_edits(header_map: &spec::ResponseHeaders) -> proxy::EditConfig {
     proxy::EditConfig { set: pairs(&all), add: pairs(add), remove: remove.clone() }
 }
 
-fn translate(route: &spec::Route) -> proxy::RouteConfig {
+fn translate(
+    app: &spec::AppSpec,
+    route: &spec::Route,
+    name: &str,
+    settings: &NodeSettings,
+) -> proxy::RouteConfig {
     let matches = &route.matches;
     let exact = matches.path.clone().map(proxy::PathMatch::Exact);
     let prefix = matches.path_prefix.clone().map(proxy::PathMatch::Prefix);
     let regex = matches.path_regex.clone().map(proxy::PathMatch::Regex);
     proxy::RouteConfig {
-        name: route.name.clone(),
+        name: name.to_owned(),
         hosts: matches.host.iter().map(|host| host.to_ascii_lowercase()).collect(),
         path: exact.or(prefix).or(regex),
+        other_paths: matches.other_path_prefixes.iter().cloned().map(proxy::PathMatch::Prefix).collect(),
         methods: matches.methods.clone(),
         headers: values(&matches.headers),
         query: values(&matches.query),
         expr: matches.expr.clone(),
         to: route_action(route),
-        timeout: route.timeout,
+        timeout: route.timeout.or(route.timeouts.request),
         rewrite: proxy::RewriteConfig {
             strip_prefix: route.rewrite.strip_prefix.clone(),
             add_prefix: route.rewrite.add_prefix.clone(),
             replace: route.rewrite.regex.clone().map(|regex| (regex, route.rewrite.replace.clone())),
+            reverse: route.rewrite.reverse,
         },
         request_headers: edits(&route.request_headers),
         response_headers: edits(&route.response_headers),
@@ -119,6 +141,30 @@ fn translate(route: &spec::Route) -> proxy::RouteConfig {
             body_bytes_max: mirror.max_body_size,
         }),
         connect: route.connect,
+        policy: Some(policy(app, route, name, settings))
+            .filter(|policy| *policy != proxy::RoutePolicy::default())
+            .map(Box::new),
+    }
+}
+
+fn policy(
+    app: &spec::AppSpec,
+    route: &spec::Route,
+    name: &str,
+    settings: &NodeSettings,
+) -> proxy::RoutePolicy {
+    let spec::Route { access, limits, timeouts, retry, cors, compression, log, .. } = route;
+    proxy::RoutePolicy {
+        access: super::access::access(access, settings, Some(name)),
+        skips_app_access: !access.inherit,
+        rates: limits.rate.iter().map(super::rate).collect(),
+        max_body_bytes: limits.max_body_size,
+        timeouts: (*timeouts != spec::RouteTimeouts::default())
+            .then(|| super::timeouts(&timeouts.resolve(&app.timeouts))),
+        retry: retry.as_ref().map(super::retry),
+        cors: cors.clone(),
+        compression: compression.map(super::compression),
+        skips_log: *log == Some(false),
     }
 }
 

@@ -127,6 +127,8 @@ fn every_field_of_a_spec_is_translated() {
             timeout: Duration::from_secs(6),
             rise: 8,
             fall: 9,
+            headers: Vec::new(),
+            body: String::new(),
         },
         max_idle: 20,
         warm: 5,
@@ -145,6 +147,7 @@ fn every_field_of_a_spec_is_translated() {
         }),
         accepts_any_certificate: true,
         closes_sessions: true,
+        host: None,
     };
     let expected = proxy::AppConfig {
         app: "web".into(),
@@ -257,6 +260,7 @@ fn every_field_of_a_spec_is_translated() {
             deny: vec!["10.1.0.0/16".parse().unwrap()],
             ..proxy::AccessConfig::default()
         },
+        cors: None,
     };
     assert_eq!(app, expected);
 }
@@ -299,6 +303,8 @@ fn every_access_field_is_translated_and_auth_services_become_pools() {
             refresh: seconds(3),
             refresh_floor: seconds(4),
             timeout: seconds(5),
+            cookie: None,
+            require: Default::default(),
         }),
         forward: Some(proxy::ForwardAuthConfig {
             pool: "access:forward".to_owned(),
@@ -308,6 +314,7 @@ fn every_access_field_is_translated_and_auth_services_become_pools() {
         }),
         grpc: Some(proxy::GrpcAuthConfig { pool: "access:ext_authz".to_owned(), timeout: seconds(7) }),
         signer: Some("s".to_owned()),
+        api_key: None,
     };
     assert_eq!(app.access, expected);
     let forward = &app.pools["access:forward"];
@@ -483,6 +490,7 @@ fn every_field_of_a_route_is_translated() {
                 strip_prefix: Some("/v1".to_owned()),
                 add_prefix: Some("/v2".to_owned()),
                 replace: None,
+                reverse: false,
             },
             request_headers: proxy::EditConfig {
                 set: vec![pair("f", "g")],

@@ -78,7 +78,12 @@ impl LiveLabels {
             generation.ports.iter().for_each(|port| live.add("port", port.port));
             let key = name.clone().map(|name| (name, GenerationId(generation.generation)));
             if let Some(known) = key.and_then(|key| fleet.generations.get(&key)) {
-                known.spec.route.iter().for_each(|route| live.add("route", &route.name));
+                known
+                    .spec
+                    .route
+                    .iter()
+                    .enumerate()
+                    .for_each(|(index, route)| live.add("route", route.label(index)));
                 live.detail = live.detail.max(known.spec.metrics.detail);
                 known.spec.probe.iter().for_each(|probe| live.add("probe", &probe.name));
             }

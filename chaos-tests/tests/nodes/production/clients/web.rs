@@ -77,8 +77,25 @@ pub(super) async fn api(session: &mut Session) -> Result<()> {
     }
     if http.session.is_probe() {
         expect_status(&http.get("/v1/", &[]).await?, 401).context("without a token")?;
+        if crate::production::site::has_api_policies() {
+            api_policies(&mut http, &bearer).await?;
+        }
     }
     Ok(())
+}
+
+async fn api_policies(http: &mut Http<'_>, bearer: &str) -> Result<()> {
+    let (shop, partner) = ("https://shop.example.com", "https://a.partner.example");
+    let preflight = [("origin", shop), ("access-control-request-method", "PUT")];
+    expect_status(&http.send(Method::OPTIONS, "/v1/a", &preflight, Vec::new()).await?, 204)
+        .context("preflight")?;
+    let response = http.get("/v1/a", &[("authorization", bearer), ("origin", shop)]).await?;
+    expect_header(&response, "access-control-allow-origin", shop)?;
+    expect_header(&response, "x-user", "ann")?;
+    let response = http.get("/partner/a", &[("authorization", bearer), ("origin", partner)]).await?;
+    expect_status(&response, 401).context("without an API key")?;
+    expect_header(&response, "access-control-allow-origin", partner)?;
+    expect_status(&http.get("/feeds/a", &[("x-api-key", API_KEY)]).await?, 200).context("with an API key")
 }
 
 pub(super) async fn download(session: &mut Session, version: Version) -> Result<()> {

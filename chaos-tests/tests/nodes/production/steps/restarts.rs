@@ -59,12 +59,18 @@ const ADMIN_CLIENTS: [&str; 2] =
 /// The secret reference that the shipped spec of the app `api` uses as a header value.
 const API_KEY_SECRET: &str = "secret:api-key";
 
+fn api_policies() -> String {
+    let spec = fs::read_to_string(site::shipped().join("apps/api.toml")).unwrap();
+    spec[spec.find(site::API_POLICIES).unwrap()..].to_owned()
+}
+
 /// Works around what version 0.2 lacks: it cannot read a certificate or header from a secret, does not support
-/// revocation lists or the name `responses`, and gives HAProxy no server for the first ACME challenge.
+/// policies on routes, revocation lists or the name `responses`, and gives HAProxy no server for the first ACME challenge.
 pub(in crate::production) async fn work_around_released(balancer: &Balancer) {
     fs::copy(format!("{WORK}/secrets/chat.pem"), "/run/site/chat.pem").unwrap();
     site::edit("apps/chat.toml", CHAT_CERTIFICATE[0], CHAT_CERTIFICATE[1]);
     site::edit("apps/admin.toml", ADMIN_CLIENTS[0], ADMIN_CLIENTS[1]);
+    site::edit("apps/api.toml", &api_policies(), "");
     site::edit("apps/api.toml", API_KEY_SECRET, crate::production::pki::API_KEY);
     site::edit("apps/dns.toml", "responses = 1", "answers = 1");
     balancer.command("add server www-80/acme 10.0.0.11:80; enable server www-80/acme").await;
@@ -89,7 +95,7 @@ pub(super) async fn upgrade_from_release(deployment: &mut Deployment) {
     wait_for_old_processes(&deployment.nodes[..3]).await;
     site::edit("apps/chat.toml", CHAT_CERTIFICATE[1], CHAT_CERTIFICATE[0]);
     site::edit("apps/admin.toml", ADMIN_CLIENTS[1], ADMIN_CLIENTS[0]);
-    site::edit("apps/api.toml", crate::production::pki::API_KEY, API_KEY_SECRET);
+    fs::copy(site::shipped().join("apps/api.toml"), format!("{WORK}/apps/api.toml")).unwrap();
     flotilla("app apply -f apps/").await;
     create_teams().await;
 }

@@ -20,10 +20,13 @@ pub(crate) fn preflight(config: &AppConfig) -> Result<(), String> {
         tls.identity.iter().for_each(|source| add_paths(source, &mut paths));
         paths.push(&tls.ca);
     }
-    paths.extend(config.access.basic.as_ref().and_then(|basic| basic.file.as_deref()));
-    if let Some(jwt) = &config.access.jwt {
-        paths.extend((!jwt.jwks.contains("://")).then(|| Path::new(&jwt.jwks)));
-        paths.extend(jwt.ca.as_deref());
+    for access in config.access_configs() {
+        paths.extend(access.basic.as_ref().and_then(|basic| basic.file.as_deref()));
+        paths.extend(access.api_key.as_ref().map(|api_key| api_key.file.as_path()));
+        if let Some(jwt) = &access.jwt {
+            paths.extend((!jwt.jwks.contains("://")).then(|| Path::new(&jwt.jwks)));
+            paths.extend(jwt.ca.as_deref());
+        }
     }
     paths.sort_unstable();
     paths.dedup();

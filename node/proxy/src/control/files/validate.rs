@@ -47,17 +47,23 @@ pub fn validate(config: &AppConfig, file: &Path) -> Result<(), String> {
             validate_source(source, file).map_err(role("a client certificate"))?;
         }
     }
-    let AccessConfig { allow: _, deny: _, basic, jwt, forward: _, grpc: _, signer: _ } = &config.access;
-    if let Some(basic) = basic.as_ref().filter(|basic| basic.file.as_deref() == Some(file)) {
-        auth::validate_passwords(basic).map_err(role("a password file"))?;
-    }
-    if let Some(jwt) = jwt {
-        if Path::new(&jwt.jwks) == file {
-            auth::validate_key_set(file).map_err(role("a JWT key set"))?;
+    for access in config.access_configs() {
+        let AccessConfig { allow: _, deny: _, basic, jwt, forward: _, grpc: _, signer: _, api_key } = access;
+        if api_key.as_ref().is_some_and(|api_key| api_key.file == file) {
+            auth::validate_api_keys(file).map_err(role("a list of API keys"))?;
         }
-        ca(jwt.ca.as_deref()).map_err(role("the CA of a JWKS server"))?;
+        if let Some(basic) = basic.as_ref().filter(|basic| basic.file.as_deref() == Some(file)) {
+            auth::validate_passwords(basic).map_err(role("a password file"))?;
+        }
+        if let Some(jwt) = jwt {
+            if Path::new(&jwt.jwks) == file {
+                auth::validate_key_set(file).map_err(role("a JWT key set"))?;
+            }
+            ca(jwt.ca.as_deref()).map_err(role("the CA of a JWKS server"))?;
+        }
     }
-    let mut values = config.routes.iter().flat_map(header_values);
+    let checks = config.pools.values().flat_map(|pool| &pool.check.headers).map(|(_, value)| value.as_str());
+    let mut values = config.routes.iter().flat_map(header_values).chain(checks);
     if let Some(reference) = values.find(|value| Path::new(value) == file) {
         SecretValue::resolve(reference).map_err(role("a header value"))?;
     }

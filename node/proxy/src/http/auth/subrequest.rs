@@ -62,6 +62,7 @@ pub(super) async fn send_auth_request<C: Downstream>(
     let mut source = SubrequestBody::new(auth_request.body, |cx| client.poll_disconnected(cx));
     let req = UpstreamRequest {
         pool: auth_request.pool,
+        policy: &worker_config.local.generation.policies.app,
         hash_key: None,
         request: &request_head,
         request_writer,

@@ -8,7 +8,7 @@ fn location(config: RedirectConfig, request: &str, is_secure: bool) -> Option<St
     let text = format!("GET {target} HTTP/{version}\r\n{host}\r\n");
     assert_eq!(head.parse_request(text.as_bytes(), 9999), Ok(Some(text.len())));
     let client_info = ClientInfo::new("192.0.2.1:1".parse().unwrap(), 80, is_secure);
-    let direct_response = DirectResponse::redirect(&config).unwrap();
+    let direct_response = DirectResponse::redirect(&config, None).unwrap();
     let response = direct_response.response_for(&head, None, &client_info)?;
     let text = String::from_utf8(response.header_lines.clone()).unwrap();
     Some(text.strip_prefix("Location: ").unwrap().strip_suffix("\r\n").unwrap().to_owned())
@@ -59,7 +59,7 @@ fn invalid_redirects_and_fixed_responses_are_rejected() {
     let redirect = |change: fn(&mut RedirectConfig)| {
         let mut config = RedirectConfig { path: Some("/x".to_owned()), ..Default::default() };
         change(&mut config);
-        DirectResponse::redirect(&config).map(drop)
+        DirectResponse::redirect(&config, None).map(drop)
     };
     assert_eq!(redirect(|_| ()), Ok(()));
     assert_eq!(redirect(|to| to.status = 200), Err(EditError::Status(200, "redirect")));
@@ -67,11 +67,11 @@ fn invalid_redirects_and_fixed_responses_are_rejected() {
     assert_eq!(redirect(|to| to.scheme = Some("ftp".into())), Err(EditError::Scheme("ftp".into())));
     for host in ["", "a:80", "a b", "a/b", "a\r\nb", "u@h"] {
         let config = RedirectConfig { host: Some(host.to_owned()), ..Default::default() };
-        assert_eq!(DirectResponse::redirect(&config).map(drop), Err(EditError::Host(host.to_owned())));
+        assert_eq!(DirectResponse::redirect(&config, None).map(drop), Err(EditError::Host(host.to_owned())));
     }
     for path in ["", "x", "/a b", "/\r\nx", "/ä", "/a#b"] {
         let config = RedirectConfig { path: Some(path.to_owned()), ..Default::default() };
-        assert_eq!(DirectResponse::redirect(&config).map(drop), Err(EditError::Path(path.to_owned())));
+        assert_eq!(DirectResponse::redirect(&config, None).map(drop), Err(EditError::Path(path.to_owned())));
     }
     let respond = |status, body: &str, headers: &[(&str, &str)]| {
         let headers = headers.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();

@@ -13,26 +13,30 @@ use crate::{
     config::{HashOn, RateKey},
     generation::state::WorkerConfig,
     http::{
+        body::BodyDecoder,
         compress,
         connection::{Connection, Downstream},
+        cors,
         deadline::TimeoutKind,
         direct_response::LocalResponse,
         error::ProxyError,
         filter::{FilterChain, RequestInfo},
         headers::{self, BadRequest, ClientInfo, RequestOptions},
         path::{self, OriginalPath},
+        rewrite::TemplateInput,
         route::{PathConsumers, RouteDestination, RouteRequest, SafePath, Split},
         upstream::ConnectionOwner,
     },
-    limit::rate_limit,
+    limit::rate_limit::{self, RateLimiter},
     port::tls_client::Identity,
     upstream::hash_key,
+    worker::Worker,
 };
 
 /// The method and the body framing of a validated request.
 pub(super) struct ParsedRequest {
     method: Method,
-    body: Framing,
+    pub(super) body: Framing,
 }
 
 /// Where a request goes if access checks and filters allow it.
@@ -83,7 +87,9 @@ pub(super) fn parse<C: Downstream>(
         C::VERSION,
     );
     let generation = &exchange.worker_config.local.generation;
-    let max = generation.config.limits.max_body_bytes;
+    if generation.policies.has_cors {
+        exchange.origin = cors::origin(request).map(Box::from);
+    }
     let method = Method::from_bytes(request.method()).ok();
     exchange.is_head = method == Some(Method::HEAD);
     exchange.close_requested = headers::closes_connection(request);
@@ -96,11 +102,14 @@ pub(super) fn parse<C: Downstream>(
         })?;
     exchange.is_connect = connect;
     exchange.http3_port = exchange.worker_config.shared.has_http3.then(|| headers::https_port_of(request));
-    upload.begin(body, max);
-    if max != 0 && matches!(body, Framing::Length(length) if length > max) {
-        worker.limit_metrics.body_bytes.inc();
-        return Err(ProxyError::BodyTooLarge);
-    }
+    // If routes have their own limits, `restrict` applies the one that is in effect.
+    let policies = &generation.policies;
+    limit_body(
+        worker,
+        upload,
+        body,
+        if policies.differ_by_route() { 0 } else { policies.app.max_body_bytes },
+    )?;
     if generation.access_rules.as_ref().is_some_and(|entry_rules| !entry_rules.allows(client_info.ip)) {
         exchange.metrics().rejected_access.inc();
         return Err(ProxyError::AddressDenied);
@@ -113,6 +122,16 @@ pub(super) fn parse<C: Downstream>(
         return Err(direct_response(redirect.response_for(request, None, client_info).map(Arc::new)));
     }
     Ok(ParsedRequest { method: method.unwrap_or_default(), body })
+}
+
+/// Starts decoding the request body, with a limit of `max` bytes; 0 = no limit.
+fn limit_body(worker: &Worker, upload: &mut BodyDecoder, body: Framing, max: u64) -> Result<(), ProxyError> {
+    upload.begin(body, max);
+    if max != 0 && matches!(body, Framing::Length(length) if length > max) {
+        worker.limit_metrics.body_bytes.inc();
+        return Err(ProxyError::BodyTooLarge);
+    }
+    Ok(())
 }
 
 /// Replaces the request's path with its normalised form, and removes alternative spellings of the headers that the
@@ -136,7 +155,7 @@ pub(super) fn normalize(exchange: &mut Exchange, request: &mut Head) -> PathKind
     PathKind::Encoded
 }
 
-/// Selects the route and the pool. Rejects a path that a target could interpret as belonging to another route.
+/// Selects the route and the pool, and responds to a CORS preflight request, which carries no credentials. Rejects a path that a target could interpret as belonging to another route.
 pub(super) fn match_route<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
@@ -152,6 +171,19 @@ pub(super) fn match_route<C: Downstream>(
         let sent = exchange.original_path.as_ref().map_or(input.path, |original| &original.sent);
         input = input.with_sent_path(sent);
     }
+    if generation.policies.has_cors
+        && let Some(method) = cors::preflight_method(request)
+    {
+        // The policy is that of the route which the actual request will take.
+        let route =
+            generation.router.route(&RouteRequest { method: &method, ..input }).and_then(|route| route.index);
+        if let Some(cors) = &generation.policies.of(route).cors {
+            exchange.route = route;
+            check_address(connection, exchange)?;
+            exchange.is_preflight = true;
+            return Err(ProxyError::from_response(cors.preflight(request, &method)));
+        }
+    }
     let Some(mut route) = generation.router.route(&input) else {
         if exchange.is_connect {
             connection.worker.limit_metrics.framing.inc();
@@ -164,7 +196,7 @@ pub(super) fn match_route<C: Downstream>(
         let sent = exchange.original_path.as_ref().map_or(input.path, |original| &original.sent);
         let safe_path;
         (route, safe_path) =
-            match generation.router.check_ambiguity(&input, sent, route, deciders(&exchange.worker_config)) {
+            match generation.router.check_ambiguity(&input, sent, route, path_consumers(exchange)) {
                 Ok(checked) => checked,
                 Err(ambiguous) => return Ok(Destination::Local(ProxyError::BadRequest(ambiguous))),
             };
@@ -193,7 +225,7 @@ pub(super) fn match_route<C: Downstream>(
         connection.deadline.set_hard_deadline(connection.worker.clock.after(timeout));
     }
     exchange.is_upgrade = !exchange.is_connect && headers::is_upgrade(request);
-    exchange.accept_encoding = match &generation.config.compression {
+    exchange.accept_encoding = match &exchange.policy().compression {
         Some(config) if !exchange.is_connect => compress::negotiate(request, &config.codings),
         Some(_) | None => None,
     };
@@ -213,13 +245,46 @@ pub(super) fn match_route<C: Downstream>(
     }))
 }
 
-/// Rejects a request that exceeds the rate limit of its client or route.
+/// Applies the address rules and the body size limit of the matched route.
+pub(super) fn restrict<C: Downstream>(
+    connection: &Connection<C>,
+    exchange: &Exchange,
+    upload: &mut BodyDecoder,
+    body: Framing,
+) -> Result<(), ProxyError> {
+    check_address(connection, exchange)?;
+    limit_body(&connection.worker, upload, body, exchange.policy().max_body_bytes)
+}
+
+fn check_address<C: Downstream>(connection: &Connection<C>, exchange: &Exchange) -> Result<(), ProxyError> {
+    let is_allowed =
+        exchange.policy().address_rules.iter().all(|rules| rules.allows(connection.client_info.ip));
+    if !is_allowed && !exchange.worker_config.shared.is_probe_listener {
+        exchange.metrics().rejected_access.inc();
+        return Err(ProxyError::AddressDenied);
+    }
+    Ok(())
+}
+
+/// Rejects a request that exceeds a rate limit of its route or its app.
 pub(super) fn limit_rate<C: Downstream>(
     connection: &Connection<C>,
     exchange: &Exchange,
     request: &Head,
 ) -> Result<(), ProxyError> {
-    let Some(rates) = &exchange.worker_config.local.generation.rate_limits else { return Ok(()) };
+    exchange
+        .policy()
+        .rate_limits
+        .iter()
+        .try_for_each(|rates| count_request(rates, connection, exchange, request))
+}
+
+fn count_request<C: Downstream>(
+    rates: &RateLimiter,
+    connection: &Connection<C>,
+    exchange: &Exchange,
+    request: &Head,
+) -> Result<(), ProxyError> {
     let client = rate_limit::Key::Client(connection.client_info.ip);
     let has_client_address = connection.client_info.client_address().is_some();
     let router = &exchange.worker_config.local.generation.router;
@@ -284,12 +349,14 @@ pub(super) async fn authorize<C: Downstream>(
     if bufs.request.is_repeated(b"authorization") {
         return Err(ProxyError::BadRequest(BadRequest::RepeatedCredentials));
     }
-    let Some(auth) = &exchange.worker_config.local.generation.auth else { return Ok(()) };
-    let result = auth.check_access(connection, &exchange.worker_config, bufs).await;
-    if let (Err(_), Some(log_record)) = (&result, &mut exchange.log_record) {
-        log_record.mark_unauthorized();
+    let worker_config = Rc::clone(&exchange.worker_config);
+    for (auth, pools) in &worker_config.local.generation.policies.of(exchange.route).auth {
+        if let Err(error) = auth.check_access(connection, &worker_config, bufs, *pools).await {
+            exchange.log_record.iter_mut().for_each(|log_record| log_record.mark_unauthorized());
+            return Err(error);
+        }
     }
-    result
+    Ok(())
 }
 
 /// Replaces the request's hop-by-hop and forwarding headers with those for the upstream hop, and adds the request id.
@@ -336,7 +403,7 @@ pub(super) async fn request_filters<C: Downstream>(
     let Connection { worker, deadline, client_info, listener, .. } = connection;
     let worker_config = Rc::clone(&exchange.worker_config);
     let local = &worker_config.local;
-    deadline.start(&worker.clock, TimeoutKind::Upstream, local.generation.config.timeouts.response_header);
+    deadline.start(&worker.clock, TimeoutKind::Upstream, exchange.policy().timeouts.response_header);
     let routed = match destination {
         Destination::Upstream(routed) => Some(routed),
         Destination::Local(_) => None,
@@ -374,17 +441,15 @@ pub(super) async fn request_filters<C: Downstream>(
 pub(super) fn rewrite<C: Downstream>(
     connection: &Connection<C>,
     exchange: &mut Exchange,
-    request: &mut Head,
+    RequestBuffers { request, claims, .. }: &mut RequestBuffers,
 ) -> Result<(), ProxyError> {
     let generation = &exchange.worker_config.local.generation;
     let Some(route_filters) = exchange.route.and_then(|route| generation.router.route_filters(route)) else {
         return Ok(());
     };
-    route_filters.request.apply_to_request(
-        request,
-        &connection.client_info,
-        identity(connection, &exchange.worker_config),
-    );
+    let identity = identity(connection, &exchange.worker_config);
+    let input = TemplateInput { client_info: &connection.client_info, identity, claims: claims.as_deref() };
+    route_filters.request.apply_to_request(request, input);
     if exchange.is_connect || route_filters.rewrite.is_empty() {
         return Ok(());
     }
@@ -421,10 +486,9 @@ fn validate_head<C: Downstream>(
     }
 }
 
-fn deciders(worker_config: &WorkerConfig) -> PathConsumers {
-    let local = &worker_config.local;
-    let access = &local.generation.config.access;
-    let has_service = access.forward.is_some() || access.grpc.is_some();
+fn path_consumers(exchange: &Exchange) -> PathConsumers {
+    let local = &exchange.worker_config.local;
+    let has_service = exchange.policy().auth.iter().any(|(auth, _)| auth.calls_service());
     match has_service || !local.filters.is_empty() || local.layers.is_some() {
         true => PathConsumers::External,
         false => PathConsumers::Routes,

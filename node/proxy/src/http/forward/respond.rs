@@ -109,7 +109,8 @@ fn write_head<C: Downstream>(
     let bodiless = exchange.is_head || matches!(response.status(), 204 | 304);
     let framing = headers::check_response(response, bodiless).map_err(ProxyError::Upstream)?;
     let is_http10 = request.is_http10();
-    let coding = match &exchange.worker_config.local.generation.config.compression {
+    let policy = exchange.policy();
+    let coding = match &policy.compression {
         // A route that sets `Content-Encoding` itself takes precedence.
         Some(config) if !is_http10 && !exchange.sets_content_encoding() => {
             // RFC 9110 §9.3.2: a HEAD response has the same headers as a GET response, so the body that a GET would
@@ -154,9 +155,15 @@ fn write_head<C: Downstream>(
         headers::advertise_http3(response, port);
     }
     if let Some(route_filters) = exchange.route_filters() {
+        if route_filters.rewrite.is_reversed {
+            route_filters.rewrite.reverse(request, connection.client_info.is_secure(), response);
+        }
         route_filters.response.apply(response);
     }
     auth_headers.apply(response);
+    if let Some(cors) = &policy.cors {
+        cors.apply(exchange.origin.as_deref(), response);
+    }
     compress::update_headers(coding, response);
     let out = response_writer.begin(if chunked { BodyEncoding::Chunked } else { BodyEncoding::Plain });
     if !C::IS_FRAMED {
@@ -187,13 +194,14 @@ pub(super) fn stream_body<C: Downstream>(
 ) -> impl Future<Output = KeepAlive> {
     async move {
         let worker_config = Rc::clone(&exchange.worker_config);
-        let (local, metrics) = (&worker_config.local, &worker_config.local.metrics);
+        let (policy, metrics) =
+            (worker_config.local.generation.policies.of(exchange.route), &worker_config.local.metrics);
         let Connection { io, read_buf, worker, deadline, .. } = connection;
         let RequestBuffers { request, response, upload, request_writer, download, response_writer, .. } =
             bufs;
-        deadline.start(&worker.clock, TimeoutKind::Body, local.generation.config.timeouts.stream_idle);
+        deadline.start(&worker.clock, TimeoutKind::Body, policy.timeouts.stream_idle);
         let uploaded = upload.bytes();
-        let coding = local.generation.config.compression.as_ref().zip(plan.content_coding);
+        let coding = policy.compression.as_ref().zip(plan.content_coding);
         let compressor =
             coding.map(|(config, coding)| Box::new(Compressor::new(coding, config).with_time_slices()));
         let filters_body =
@@ -216,7 +224,7 @@ pub(super) fn stream_body<C: Downstream>(
             response_writer,
             compressor,
             filter_chain: exchange.filter_chain.as_deref_mut(),
-            timeouts: &local.generation.config.timeouts,
+            timeouts: &policy.timeouts,
             state: body_copy::CopyState::default(),
         };
         let abort = poll_fn(|cx| {
@@ -324,10 +332,10 @@ pub(super) async fn switch_protocols<C: Downstream>(
     else {
         return Ok(KeepAlive::Close(CloseAction::Reset(CloseReason::ClientReset)));
     };
-    let idle_timeout = worker_config.local.generation.config.timeouts.tunnel;
+    let idle_timeout = exchange.policy().timeouts.tunnel;
     let generation_guard =
         exchange.generation_guard.take().expect("a request holds its generation until the response is sent");
-    let mut log_record = exchange.log_record.take();
+    let mut log_record = exchange.log_record.take().filter(|_| exchange.policy().is_logged);
     if let Some(log_record) = &mut log_record {
         log_record.start_tunnel(exchange.status, exchange.route, first_byte, exchange.start);
     }
@@ -390,6 +398,10 @@ pub(super) async fn send_local_response<C: Downstream>(
         }
         ProxyError::Aborted => return KeepAlive::Close(CloseAction::Reset(CloseReason::Cut)),
         _ => {}
+    }
+    // Without CORS headers, a script would see a network error instead of the status.
+    if let Some(cors) = exchange.policy().cors.as_ref().filter(|_| !exchange.is_preflight) {
+        cors.apply_to_local(exchange.origin.as_deref(), page.get_or_insert_with(|| error.to_response()));
     }
     let worker_config = Rc::clone(&exchange.worker_config);
     let RequestBuffers { request, upload, response_writer, .. } = bufs;

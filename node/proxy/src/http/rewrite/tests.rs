@@ -1,6 +1,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::http::ClientInfo;
 
 fn request(target: &str, headers: &str) -> Head {
     let mut head = Head::default();
@@ -19,8 +20,13 @@ fn serialize(head: &Head) -> String {
 
 fn rewrite(strip: &str, add: &str) -> Rewrite {
     let some = |text: &str| (text != "-").then(|| text.to_owned());
-    Rewrite::compile(&RewriteConfig { strip_prefix: some(strip), add_prefix: some(add), replace: None })
-        .unwrap()
+    Rewrite::compile(&RewriteConfig {
+        strip_prefix: some(strip),
+        add_prefix: some(add),
+        replace: None,
+        reverse: false,
+    })
+    .unwrap()
 }
 
 #[test]
@@ -94,7 +100,10 @@ fn variables_in_header_values_are_expanded() {
     };
     let client_info = ClientInfo::new("192.0.2.7:1234".parse().unwrap(), 443, true);
     let mut head = request("/a?b=c", "x-client: forged\r\n");
-    HeaderEdits::compile_for_requests(&config).unwrap().apply_to_request(&mut head, &client_info, None);
+    HeaderEdits::compile_for_requests(&config, None).unwrap().apply_to_request(
+        &mut head,
+        TemplateInput { client_info: &client_info, identity: None, claims: None },
+    );
     let written = serialize(&head);
     let headers = written.split_once("Host: h\r\n").unwrap().1;
     assert_eq!(headers, "X-Client: 192.0.2.7\r\nX-Asked: GET https://h/a {other}\r\nX: {a}\r\n\r\n");
@@ -175,7 +184,7 @@ proptest! {
         let mut head = Head::default();
         let text = format!("GET {target} HTTP/1.1\r\nHost: h\r\n\r\n");
         prop_assume!(head.parse_request(text.as_bytes(), 9999).is_ok_and(|used| used == Some(text.len())));
-        let config = RewriteConfig { strip_prefix: Some(strip), add_prefix: Some(add), replace: None };
+        let config = RewriteConfig { strip_prefix: Some(strip), add_prefix: Some(add), replace: None, reverse: false,};
         if let Ok(rewrite) = Rewrite::compile(&config) {
             rewrite.apply(&mut head);
         }

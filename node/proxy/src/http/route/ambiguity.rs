@@ -100,8 +100,10 @@ impl Router {
 impl RouteFilters {
     /// Whether `self` and `base` send the same request upstream, and `self` includes all of `base`'s response edits.
     fn extends(&self, base: &RouteFilters) -> bool {
-        let RouteFilters { timeout: _, rewrite, request, response, mirror } = self;
-        [rewrite, &base.rewrite].iter().all(|rewrite| rewrite.is_empty())
+        let RouteFilters { timeout: _, rewrite, request, response, mirror, has_security_policy } = self;
+        !has_security_policy
+            && !base.has_security_policy
+            && [rewrite, &base.rewrite].iter().all(|rewrite| rewrite.is_empty())
             && mirror.is_none()
             && base.mirror.is_none()
             && *request == base.request

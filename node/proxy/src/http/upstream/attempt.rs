@@ -80,7 +80,7 @@ pub(super) fn send<F: RequestSource>(
     conn: &mut UpstreamConn,
 ) -> impl Future<Output = Result<UploadState, AttemptError>> {
     async move {
-        let config = &worker_config.local.generation.config;
+        let policy = req.policy;
         let metrics = &worker_config.local.metrics;
         let UpstreamRequest { request, request_writer, response, has_body, expects_continue, .. } = req;
         // A gRPC stream may be idle for longer than an upload.
@@ -94,11 +94,11 @@ pub(super) fn send<F: RequestSource>(
             interim_bytes: 0,
             is_blocked: false,
             send_timeout: match is_stream {
-                true => config.timeouts.stream_idle,
-                false => min_timeout(config.timeouts.response_header, SEND_TIMEOUT),
+                true => policy.timeouts.stream_idle,
+                false => min_timeout(policy.timeouts.response_header, SEND_TIMEOUT),
             },
-            read_timeout: if is_stream { config.timeouts.stream_idle } else { config.timeouts.request_body },
-            response_timeout: min_timeout(config.timeouts.response_header, config.retry.per_try_timeout),
+            read_timeout: if is_stream { policy.timeouts.stream_idle } else { policy.timeouts.request_body },
+            response_timeout: min_timeout(policy.timeouts.response_header, policy.retry.per_try_timeout),
             deadline,
             source,
             conn,

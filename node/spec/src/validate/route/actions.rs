@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::{Findings, path_error};
 use crate::{
-    AppSpec, HeaderEdits, Listen, Protocol, Redirect, RedirectHttps, Respond, ResponseHeaders, Rewrite,
-    Route,
+    AppSpec, HeaderEdits, Listen, Override, Protocol, Redirect, RedirectHttps, Respond, ResponseHeaders,
+    Rewrite, Route, RouteTimeouts,
     diagnostic::{CONTRADICTION, MISSING, OUT_OF_RANGE, TOO_LARGE, WRONG_VALUE},
     validate::{address::is_host, balance::is_token},
 };
@@ -13,6 +13,7 @@ use crate::{
 const MAX_EDITS: usize = 50;
 /// Longest HSTS `max-age`: two years, as recommended for browser preload lists.
 const MAX_HSTS: Duration = Duration::from_secs(2 * 365 * 24 * 3600);
+const MIN_HSTS_FOR_PRELOAD: Duration = Duration::from_secs(365 * 24 * 3600);
 const MAX_VALUE_BYTES: usize = 4 * 1024;
 /// Largest body of a direct response, in bytes. It is kept in memory and written at once; a target should serve larger
 /// ones.
@@ -56,6 +57,9 @@ pub(super) fn validate(path: &str, route: &Route, findings: &mut Findings) {
         ("request_headers", *request_headers != HeaderEdits::default()),
         ("response_headers", *response_headers != HeaderEdits::default()),
         ("mirror", mirror.is_some()),
+        ("timeouts", route.timeouts != RouteTimeouts::default()),
+        ("retry", route.retry.is_some()),
+        ("compression", route.compression != Override::Inherit),
     ];
     for (field, _) in forwarding_fields.into_iter().filter(|(_, is_set)| *is_set) {
         let message = format!("`{field}` applies only to routes that forward requests to targets");
@@ -63,9 +67,41 @@ pub(super) fn validate(path: &str, route: &Route, findings: &mut Findings) {
     }
 }
 
-/// Checks the app-level `response_headers`.
+/// Checks the app-level `request_headers` and `response_headers`.
 pub(super) fn validate_app_headers(spec: &AppSpec, findings: &mut Findings) {
-    let ResponseHeaders { hsts, security: _, set, add, remove } = &spec.response_headers;
+    validate_header_edits("request_headers", &spec.request_headers, findings);
+    if spec.request_headers != HeaderEdits::default() {
+        if spec.listen.iter().all(|listen| listen.protocol != Protocol::Http) && !spec.listen.is_empty() {
+            let message = "`request_headers` applies to HTTP requests, but this app has no HTTP port";
+            findings.add("request_headers", CONTRADICTION, message);
+        }
+        for (index, route) in spec.route.iter().enumerate() {
+            let count = edit_count(&spec.request_headers) + edit_count(&route.request_headers);
+            if count > MAX_EDITS {
+                let message = format!(
+                    "too many header changes with those of the app: {count}; the limit is {MAX_EDITS}"
+                );
+                findings.add(&format!("route[{index}].request_headers"), TOO_LARGE, message);
+            }
+        }
+    }
+    let ResponseHeaders { hsts, hsts_subdomains, hsts_preload, security: _, set, add, remove } =
+        &spec.response_headers;
+    if *hsts_preload && (!hsts_subdomains || *hsts < MIN_HSTS_FOR_PRELOAD) {
+        findings
+            .add(
+                "response_headers.hsts_preload",
+                CONTRADICTION,
+                "preload lists require subdomains and a year",
+            )
+            .help("write `hsts = \"365d\"` and `hsts_subdomains = true`");
+    } else if *hsts_subdomains && hsts.is_zero() {
+        findings.add(
+            "response_headers.hsts_subdomains",
+            CONTRADICTION,
+            "`hsts_subdomains` has no effect without `hsts`",
+        );
+    }
     let edits = HeaderEdits { set: set.clone(), add: add.clone(), remove: remove.clone() };
     validate_header_edits("response_headers", &edits, findings);
     findings.check_duration_or_off("response_headers.hsts", *hsts, MAX_HSTS);
@@ -132,7 +168,12 @@ fn validate_redirect(path: &str, redirect: &Redirect, findings: &mut Findings) {
 }
 
 fn validate_rewrite(path: &str, rewrite: &Rewrite, findings: &mut Findings) {
-    let Rewrite { strip_prefix, add_prefix, regex, replace } = rewrite;
+    let Rewrite { strip_prefix, add_prefix, regex, replace, reverse } = rewrite;
+    if *reverse && regex.is_some() {
+        findings
+            .add(&format!("{path}.reverse"), CONTRADICTION, "a rewrite by `regex` cannot be reversed")
+            .help("use `strip_prefix` and `add_prefix`");
+    }
     let prefix = [("strip_prefix", strip_prefix), ("add_prefix", add_prefix)];
     match regex {
         Some(pattern) => {
@@ -181,9 +222,13 @@ fn strict_path_error(path: &str) -> Option<&'static str> {
     path_error(path).or(invalid).or(long)
 }
 
+fn edit_count(HeaderEdits { set, add, remove }: &HeaderEdits) -> usize {
+    set.len() + add.len() + remove.len()
+}
+
 fn validate_header_edits(path: &str, edits: &HeaderEdits, findings: &mut Findings) {
     let HeaderEdits { set, add, remove } = edits;
-    let count = set.len() + add.len() + remove.len();
+    let count = edit_count(edits);
     if count > MAX_EDITS {
         findings.add(path, TOO_LARGE, format!("too many header changes: {count}; the limit is {MAX_EDITS}"));
     }
@@ -197,7 +242,7 @@ fn validate_header_edits(path: &str, edits: &HeaderEdits, findings: &mut Finding
     }
 }
 
-fn validate_header(path: &str, name: &str, value: &str, findings: &mut Findings) {
+pub(in crate::validate) fn validate_header(path: &str, name: &str, value: &str, findings: &mut Findings) {
     validate_header_name(path, name, findings);
     let is_line = value.bytes().all(|b| matches!(b, b'\t' | b' '..=b'~'));
     if !is_line {
@@ -222,8 +267,11 @@ fn validate_header_name(path: &str, name: &str, findings: &mut Findings) {
     if !is_token(name) {
         findings.add(path, WRONG_VALUE, format!("`{name}` is not a valid header name"));
     } else if PROTECTED_HEADERS.contains(&name.to_ascii_lowercase().as_str()) {
-        findings
-            .add(path, CONTRADICTION, format!("the `{name}` header cannot be changed"))
-            .help("the proxy sets framing and hop-by-hop headers itself");
+        findings.add(path, CONTRADICTION, format!("the `{name}` header cannot be changed")).help(match name
+            .eq_ignore_ascii_case("host")
+        {
+            true => "set `upstream.host` on the app or the pool, or `host` in a health check",
+            false => "the proxy sets framing and hop-by-hop headers itself",
+        });
     }
 }

@@ -1,0 +1,181 @@
+//! The policy in effect for a request: the app's settings, refined by those of the matched route.
+//!
+//! Inheritance is resolved when a generation is prepared, so a request only looks its policy up by the route's index.
+
+use std::sync::Arc;
+
+use crate::{
+    config::{
+        AccessConfig, AppConfig, CompressionConfig, Override, RateConfig, RetryConfig, RoutePolicy, Timeouts,
+    },
+    http::{
+        auth::{Auth, AuthContext, AuthPools},
+        cors::Cors,
+    },
+    limit::rate_limit::RateLimiter,
+    net::ip_rules::IpAccessList,
+};
+
+/// The name and the policy of each route, in file order.
+pub(crate) type RouteOverrides = [(String, Option<Box<RoutePolicy>>)];
+
+/// The settings that apply to a request once its route is known.
+#[derive(Clone)]
+pub(crate) struct Policy {
+    /// Rules for client addresses, other than those that are checked when a connection is accepted.
+    pub(crate) address_rules: Vec<Arc<IpAccessList>>,
+    /// The route's rate limits, then the app's: a client that a strict route rejects does not use up the app's limit.
+    pub(crate) rate_limits: Vec<Arc<RateLimiter>>,
+    /// The app's auth providers, then the route's.
+    pub(crate) auth: Vec<(Arc<Auth>, AuthPools)>,
+    /// Maximum size of a request body, in bytes; 0 = no limit.
+    pub(crate) max_body_bytes: u64,
+    pub(crate) timeouts: Timeouts,
+    pub(crate) retry: RetryConfig,
+    pub(crate) cors: Option<Arc<Cors>>,
+    pub(crate) compression: Option<CompressionConfig>,
+    pub(crate) is_logged: bool,
+}
+
+/// The policies of one generation.
+pub(crate) struct Policies {
+    pub(crate) app: Policy,
+    /// By route index, with `None` where the app's policy applies. Empty if no route has a policy.
+    routes: Vec<Option<Box<Policy>>>,
+    /// Whether the app or any route has a CORS policy.
+    pub(crate) has_cors: bool,
+}
+
+/// The rate limiters and auth providers of an app's latest generation. The next generation reuses those whose settings
+/// are equal, so a rollout neither refills rate limits nor empties caches.
+#[derive(Default)]
+pub(crate) struct PolicyState {
+    /// Each with the name of its route; empty for the app's own.
+    rate_limits: Vec<(String, Arc<RateLimiter>)>,
+    pub(crate) auth: Vec<Arc<Auth>>,
+}
+
+/// Whether the app's address rules can be applied to whole connections, because no route is exempt from them.
+pub(crate) fn has_connection_wide_access(routes: &RouteOverrides) -> bool {
+    !routes.iter().filter_map(|(_, policy)| policy.as_ref()).any(|policy| policy.skips_app_access)
+}
+
+impl Policies {
+    /// Compiles the policies, and returns the state that replaces `previous`.
+    pub(crate) fn compile(
+        config: &AppConfig,
+        routes: &RouteOverrides,
+        previous: &PolicyState,
+        context: &AuthContext<'_>,
+    ) -> Result<(Policies, PolicyState), String> {
+        let mut builder = Builder { config, previous, context, state: PolicyState::default() };
+        let app = Policy {
+            address_rules: address_rules(&config.access)
+                .filter(|_| !has_connection_wide_access(routes))
+                .into_iter()
+                .collect(),
+            rate_limits: config.limits.rate.iter().map(|rate| builder.rate_limiter("", rate)).collect(),
+            auth: builder.auth(&config.access)?.into_iter().collect(),
+            max_body_bytes: config.limits.max_body_bytes,
+            timeouts: config.timeouts.clone(),
+            retry: config.retry.clone(),
+            cors: config.cors.as_ref().map(Cors::compile).transpose()?.map(Arc::new),
+            compression: config.compression.clone(),
+            is_logged: true,
+        };
+        let mut compile_route = |(name, own): &(String, Option<Box<RoutePolicy>>)| {
+            let policy = own.as_deref().map(|own| builder.route(name, own, &app).map(Box::new));
+            policy.transpose().map_err(|error| format!("route `{name}`: {error}"))
+        };
+        let routes: Vec<_> = routes.iter().map(&mut compile_route).collect::<Result<_, _>>()?;
+        let has_cors = app.cors.is_some() || routes.iter().flatten().any(|policy| policy.cors.is_some());
+        Ok((Policies { app, routes, has_cors }, builder.state))
+    }
+
+    /// Returns the policy of the route at this index; that of the app for `None`.
+    #[inline]
+    pub(crate) fn of(&self, route: Option<usize>) -> &Policy {
+        route.and_then(|index| self.routes.get(index)?.as_deref()).unwrap_or(&self.app)
+    }
+
+    pub(crate) fn differ_by_route(&self) -> bool {
+        !self.routes.is_empty()
+    }
+
+    pub(crate) fn has_auth(&self) -> bool {
+        !self.app.auth.is_empty() || self.routes.iter().flatten().any(|policy| !policy.auth.is_empty())
+    }
+}
+
+struct Builder<'a> {
+    config: &'a AppConfig,
+    previous: &'a PolicyState,
+    context: &'a AuthContext<'a>,
+    state: PolicyState,
+}
+
+impl Builder<'_> {
+    fn route(&mut self, name: &str, own: &RoutePolicy, app: &Policy) -> Result<Policy, String> {
+        let RoutePolicy {
+            access,
+            skips_app_access,
+            rates,
+            max_body_bytes,
+            timeouts,
+            retry,
+            cors,
+            compression,
+            skips_log,
+        } = own;
+        let (mut rules, mut auth) = match skips_app_access {
+            true => (Vec::new(), Vec::new()),
+            false => (app.address_rules.clone(), app.auth.clone()),
+        };
+        rules.extend(address_rules(access));
+        auth.extend(self.auth(access)?);
+        let own_limits = rates.iter().map(|rate| self.rate_limiter(name, rate));
+        Ok(Policy {
+            address_rules: rules,
+            rate_limits: own_limits.chain(app.rate_limits.iter().cloned()).collect(),
+            auth,
+            max_body_bytes: max_body_bytes.unwrap_or(app.max_body_bytes),
+            timeouts: timeouts.as_ref().unwrap_or(&app.timeouts).clone(),
+            retry: retry.as_ref().unwrap_or(&app.retry).clone(),
+            cors: match cors {
+                Override::Inherit => app.cors.clone(),
+                Override::Off => None,
+                Override::Set(own) => Some(Arc::new(Cors::compile(own)?)),
+            },
+            compression: compression.resolve(app.compression.as_ref()).cloned(),
+            is_logged: !skips_log,
+        })
+    }
+
+    fn rate_limiter(&mut self, route: &str, config: &RateConfig) -> Arc<RateLimiter> {
+        // A limit that is listed twice needs two limiters, or each request would be counted twice.
+        let is_taken = |limiter| self.state.rate_limits.iter().any(|(_, taken)| Arc::ptr_eq(taken, limiter));
+        let mut previous = self.previous.rate_limits.iter();
+        let existing =
+            previous.find(|(name, limiter)| name == route && limiter.config == *config && !is_taken(limiter));
+        let limiter =
+            existing.map_or_else(|| Arc::new(RateLimiter::new(config)), |(_, limiter)| Arc::clone(limiter));
+        self.state.rate_limits.push((route.to_owned(), Arc::clone(&limiter)));
+        limiter
+    }
+
+    /// Routes with equal settings share their providers, so that they fetch a JWKS only once.
+    fn auth(&mut self, access: &AccessConfig) -> Result<Option<(Arc<Auth>, AuthPools)>, String> {
+        let pools = AuthPools::resolve(access, self.config.pools.keys());
+        if let Some(auth) = self.state.auth.iter().find(|auth| auth.has_config(access)) {
+            return Ok(Some((Arc::clone(auth), pools)));
+        }
+        let previous = self.previous.auth.iter().find(|auth| auth.has_config(access));
+        let auth = Auth::compile(access, previous, self.context)?;
+        self.state.auth.extend(auth.clone());
+        Ok(auth.map(|auth| (auth, pools)))
+    }
+}
+
+fn address_rules(access: &AccessConfig) -> Option<Arc<IpAccessList>> {
+    IpAccessList::new(&access.allow, &access.deny).map(Arc::new)
+}

@@ -1,0 +1,137 @@
+//! Maps the URLs and cookie scopes in a target's response back to those that the client uses, like `proxy_redirect`,
+//! `proxy_cookie_path` and `proxy_cookie_domain` in nginx. Pure.
+
+use flotilla_http::head::Head;
+
+use super::Rewrite;
+use crate::http::headers::{host_of, without_port};
+
+/// The host of a request on both sides of the proxy.
+struct Hosts<'a> {
+    /// The scheme that the client used.
+    scheme: &'a str,
+    /// The host that the client requested.
+    client: &'a str,
+    /// The `Host` that the target received.
+    target: &'a str,
+}
+
+impl Rewrite {
+    /// Rewrites `Location`, `Content-Location` and `Set-Cookie`. `request` is the request as it was sent upstream.
+    pub(crate) fn reverse(&self, request: &Head, is_secure: bool, response: &mut Head) {
+        let target = host_of(request);
+        let forwarded =
+            request.get_all_named(b"x-forwarded-host").next().and_then(|host| std::str::from_utf8(host).ok());
+        let client = forwarded.and_then(|hosts| hosts.split(',').next()).unwrap_or(target);
+        let hosts = Hosts { scheme: if is_secure { "https" } else { "http" }, client, target };
+        for name in ["Location", "Content-Location", "Set-Cookie"] {
+            let map = |value: &[u8]| match (std::str::from_utf8(value), name) {
+                (Ok(cookie), "Set-Cookie") => self.reverse_cookie(cookie, &hosts).into_bytes(),
+                (Ok(url), _) => self.reverse_url(url, &hosts).into_bytes(),
+                (Err(_), _) => value.to_vec(),
+            };
+            let values: Vec<_> = response.get_all_named(name.as_bytes()).map(map).collect();
+            response.remove_named(name.as_bytes());
+            values.iter().for_each(|value| response.add(name, &[value]));
+        }
+    }
+
+    /// URLs of other hosts and relative references stay as they are.
+    fn reverse_url(&self, url: &str, hosts: &Hosts<'_>) -> String {
+        let Some(rest) = ["http://", "https://", "//"].iter().find_map(|scheme| url.strip_prefix(scheme))
+        else {
+            return self.reverse_path(url);
+        };
+        let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+        if ![hosts.target, hosts.client].iter().any(|host| host.eq_ignore_ascii_case(authority)) {
+            return url.to_owned();
+        }
+        let path = self.reverse_path(&format!("/{}", path.strip_prefix('/').unwrap_or(path)));
+        // A redirect to HTTPS on the client's own host is deliberate.
+        let is_upgrade = url.starts_with("https:") && authority.eq_ignore_ascii_case(hosts.client);
+        format!("{}://{}{path}", if is_upgrade { "https" } else { hosts.scheme }, hosts.client)
+    }
+
+    fn reverse_cookie(&self, cookie: &str, hosts: &Hosts<'_>) -> String {
+        // RFC 6265bis §4.1.3.2: browsers accept a `__Host-` cookie only with `Path=/`.
+        let has_fixed_path = cookie.starts_with("__Host-");
+        let mut parts = cookie.split(';');
+        let mut result = parts.next().unwrap_or_default().to_owned();
+        for part in parts {
+            let (name, value) =
+                part.split_once('=').map_or((part, ""), |(name, value)| (name.trim(), value.trim()));
+            let is_target = value.trim_start_matches('.').eq_ignore_ascii_case(without_port(hosts.target));
+            if name.eq_ignore_ascii_case("path") && !has_fixed_path {
+                let path = self.reverse_path(value);
+                // `/app/` would not match a request for `/app` (RFC 6265 §5.1.4).
+                let is_prefix =
+                    self.strip.as_deref().is_some_and(|prefix| path.strip_suffix('/') == Some(prefix));
+                result.extend(["; Path=", if is_prefix { path.trim_end_matches('/') } else { &path }]);
+            } else if name.eq_ignore_ascii_case("domain") && is_target {
+                result.extend(["; Domain=", without_port(hosts.client)]);
+            } else {
+                result.extend([";", part]);
+            }
+        }
+        result
+    }
+
+    /// Replaces the added prefix with the stripped one. A path outside of the added prefix stays as it is.
+    fn reverse_path(&self, path: &str) -> String {
+        let rest = path.strip_prefix(self.add.as_deref().unwrap_or_default());
+        match (rest, self.strip.as_deref()) {
+            _ if !path.starts_with('/') => path.to_owned(),
+            (Some(rest), Some(prefix)) if rest.is_empty() || rest.starts_with(['/', '?', '#']) => {
+                [prefix, rest].concat()
+            }
+            // Browsers would read `//host` and `/\host` as another site.
+            (Some(rest), None) if rest.is_empty() || rest.starts_with(['/', '?', '#']) => {
+                format!("/{}", rest.trim_start_matches(['/', '\\', '\t']))
+            }
+            (Some(_) | None, _) => path.to_owned(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::RewriteConfig;
+
+    const HOSTS: Hosts<'_> = Hosts { scheme: "https", client: "shop.example", target: "app.internal:3000" };
+
+    fn rewrite(strip: &str, add: &str) -> Rewrite {
+        let (strip_prefix, add_prefix) = (Some(strip.to_owned()), Some(add.to_owned()));
+        Rewrite::compile(&RewriteConfig { strip_prefix, add_prefix, ..RewriteConfig::default() }).unwrap()
+    }
+
+    #[test]
+    fn only_urls_of_the_target_are_mapped_back() {
+        for (strip, add, url, expected) in [
+            ("/g", "/", "/login?next=/", "/g/login?next=/"),
+            ("/g", "/", "http://app.internal:3000", "https://shop.example/g/"),
+            ("/g", "/", "http://shop.example/a", "https://shop.example/g/a"),
+            ("/g", "/", "https://id.example/a", "https://id.example/a"),
+            ("/g", "/", "//id.example/a", "//id.example/a"),
+            ("/g", "/", "../a", "../a"),
+            ("/g", "/v1", "/v1?a", "/g?a"),
+            ("/g", "/v1", "/v10", "/v10"),
+            ("/", "/v1", "/v1", "/"),
+            ("/", "/v1", "/v1//evil.test", "/evil.test"),
+        ] {
+            assert_eq!(rewrite(strip, add).reverse_url(url, &HOSTS), expected);
+        }
+    }
+
+    #[test]
+    fn cookies_get_the_path_and_domain_that_the_client_uses() {
+        for (cookie, expected) in [
+            ("path=/x; path=/; HttpOnly", "path=/x; Path=/g; HttpOnly"),
+            ("a=1; Path=/api/; Domain=.app.internal", "a=1; Path=/g/api/; Domain=shop.example"),
+            ("a=1; Domain=example", "a=1; Domain=example"),
+            ("__Host-a=1; Path=/; Secure", "__Host-a=1; Path=/; Secure"),
+        ] {
+            assert_eq!(rewrite("/g", "/").reverse_cookie(cookie, &HOSTS), expected);
+        }
+    }
+}

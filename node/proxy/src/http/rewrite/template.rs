@@ -1,0 +1,157 @@
+//! Placeholders in request header values and redirect paths: `{client_ip}`, `{claim.sub}`, `$1`. Pure.
+
+use flotilla_http::head::Head;
+use flotilla_spec::{CLAIM_PLACEHOLDER_PREFIX, TextPart, split_at_groups};
+use regex::bytes::Regex;
+
+use crate::{
+    http::{
+        auth::Claims,
+        headers::{self, ClientInfo},
+    },
+    port::tls_client::Identity,
+};
+
+/// A text with placeholders. Braces around anything else are literal text.
+#[derive(Debug)]
+pub(crate) struct Template {
+    parts: Vec<Part>,
+    /// The route's path regex, if a part refers to one of its groups.
+    pattern: Option<Regex>,
+}
+
+/// What placeholders expand to, besides the request head.
+#[derive(Clone, Copy)]
+pub(crate) struct TemplateInput<'a> {
+    pub(crate) client_info: &'a ClientInfo,
+    pub(crate) identity: Option<&'a Identity>,
+    pub(crate) claims: Option<&'a Claims>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Part {
+    Text(Box<str>),
+    Variable(Variable),
+    Claim(Box<str>),
+    Group(usize),
+}
+
+/// A property of the request or its connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Variable {
+    ClientIp,
+    Host,
+    Method,
+    Path,
+    Scheme,
+    ClientCertSubject,
+    ClientCertSan,
+    ClientCertFingerprint,
+}
+
+const VARIABLES: [(&str, Variable); 8] = [
+    ("{client_cert_subject}", Variable::ClientCertSubject),
+    ("{client_cert_san}", Variable::ClientCertSan),
+    ("{client_cert_fingerprint}", Variable::ClientCertFingerprint),
+    ("{client_ip}", Variable::ClientIp),
+    ("{host}", Variable::Host),
+    ("{method}", Variable::Method),
+    ("{path}", Variable::Path),
+    ("{scheme}", Variable::Scheme),
+];
+
+impl Template {
+    /// Parses a request header value; `None` if it has no placeholders. `pattern` is the route's path regex.
+    pub(crate) fn for_header(text: &str, pattern: Option<&Regex>) -> Option<Template> {
+        Template::parse(text, pattern, push_variables)
+    }
+
+    /// Parses a redirect path, in which only capture groups are expanded; `None` if it has none.
+    pub(crate) fn for_path(text: &str, pattern: Option<&Regex>) -> Option<Template> {
+        Template::parse(text, pattern, |text, parts| parts.push(Part::Text(text.into())))
+    }
+
+    fn parse(
+        text: &str,
+        pattern: Option<&Regex>,
+        push_literal: fn(&str, &mut Vec<Part>),
+    ) -> Option<Template> {
+        let mut parts = Vec::new();
+        for part in
+            pattern.map_or_else(|| vec![TextPart::Literal(text)], |pattern| split_at_groups(text, pattern))
+        {
+            match part {
+                TextPart::Literal(text) => push_literal(text, &mut parts),
+                TextPart::Group(number) => parts.push(Part::Group(number)),
+            }
+        }
+        let pattern = pattern.filter(|_| parts.iter().any(|part| matches!(part, Part::Group(_)))).cloned();
+        parts.iter().any(|part| !matches!(part, Part::Text(_))).then_some(Template { parts, pattern })
+    }
+
+    /// Appends the expanded text to `out`. A placeholder without a value expands to nothing.
+    pub(crate) fn expand(&self, request: &Head, input: TemplateInput<'_>, out: &mut Vec<u8>) {
+        let groups = self.pattern.as_ref().and_then(|pattern| pattern.captures(request.path_bytes()));
+        for part in &self.parts {
+            match part {
+                Part::Text(text) => out.extend_from_slice(text.as_bytes()),
+                Part::Variable(variable) => out.extend_from_slice(variable.value(request, input)),
+                Part::Claim(name) => out
+                    .extend(input.claims.map(|claims| claims.header_value(name)).unwrap_or_default().bytes()),
+                Part::Group(number) => {
+                    let group = groups.as_ref().and_then(|groups| groups.get(*number));
+                    out.extend_from_slice(group.map_or(&[], |group| group.as_bytes()));
+                }
+            }
+        }
+    }
+}
+
+/// Templates are equal if they expand alike.
+impl PartialEq for Template {
+    fn eq(&self, other: &Template) -> bool {
+        self.parts == other.parts
+            && self.pattern.as_ref().map(Regex::as_str) == other.pattern.as_ref().map(Regex::as_str)
+    }
+}
+
+impl Eq for Template {}
+
+fn push_variables(mut text: &str, parts: &mut Vec<Part>) {
+    let next = |text: &str| {
+        text.match_indices('{').find_map(|(start, _)| {
+            let end = start + text[start..].find('}')? + 1;
+            let written = &text[start..end];
+            let part = match written.strip_prefix(CLAIM_PLACEHOLDER_PREFIX) {
+                Some(name) => Part::Claim(name.trim_end_matches('}').into()),
+                None => Part::Variable(VARIABLES.iter().find(|(name, _)| *name == written)?.1),
+            };
+            Some((start, end, part))
+        })
+    };
+    while let Some((start, end, part)) = next(text) {
+        parts.extend((start > 0).then(|| Part::Text(text[..start].into())));
+        parts.push(part);
+        text = &text[end..];
+    }
+    parts.extend((!text.is_empty()).then(|| Part::Text(text.into())));
+}
+
+impl Variable {
+    fn value<'a>(self, request: &'a Head, input: TemplateInput<'a>) -> &'a [u8] {
+        let TemplateInput { client_info, identity, claims: _ } = input;
+        match self {
+            Variable::ClientCertSubject => identity.map_or(&[], |identity| identity.subject.as_bytes()),
+            Variable::ClientCertSan => identity.map_or(&[], |identity| identity.san.as_bytes()),
+            Variable::ClientCertFingerprint => {
+                identity.map_or(&[], |identity| identity.fingerprint.as_bytes())
+            }
+            Variable::ClientIp => client_info.client_ascii(),
+            Variable::Host => headers::host_bytes(request),
+            Variable::Method => request.method(),
+            Variable::Path => request.path_bytes(),
+            Variable::Scheme if client_info.is_secure() => b"https",
+            Variable::Scheme => b"http",
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! The routes of one host, indexed by path if there are many. Pure.
+
+use std::collections::HashMap;
+
+use super::{PathCondition, PathMatcher, RouteRequest, Rule};
+
+/// Number of rules from which hash lookups cost less than comparing each rule.
+const INDEXED_RULES_MIN: usize = 32;
+
+/// Indexes of routing rules, in file order.
+#[derive(Debug, Default)]
+pub(super) struct RuleList {
+    all: Vec<usize>,
+    index: Option<Box<PathIndex>>,
+}
+
+#[derive(Debug, Default)]
+struct PathIndex {
+    /// The rules for each exact path or prefix.
+    by_literal: HashMap<Box<str>, Vec<usize>>,
+    /// Bit N is set if a key has N slashes, or for the last bit at least that many. Other depths are not looked up.
+    depths: u64,
+    /// The rules that may match any path: those without a path, with a regex, or with percent-escapes.
+    others: Vec<usize>,
+}
+
+impl RuleList {
+    pub(super) fn push(&mut self, rule: usize) {
+        self.all.push(rule);
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.all.len()
+    }
+
+    /// Builds the index, once all rules have been added.
+    pub(super) fn index_paths(&mut self, rules: &[Rule]) {
+        if self.all.len() < INDEXED_RULES_MIN {
+            return;
+        }
+        let index = self.index.insert(Box::default());
+        for &rule in &self.all {
+            match rules[rule].paths.iter().map(literal).collect::<Option<Vec<_>>>() {
+                Some(literals) if !literals.is_empty() => {
+                    for literal in literals {
+                        index.depths |= depth_bit(literal.matches('/').count());
+                        index.by_literal.entry(literal.into()).or_default().push(rule);
+                    }
+                }
+                Some(_) | None => index.others.push(rule),
+            }
+        }
+    }
+
+    /// Returns the index of the first rule that matches the request and comes before `before`, else `before`.
+    #[inline]
+    pub(super) fn first_match(&self, rules: &[Rule], before: usize, request: &RouteRequest<'_>) -> usize {
+        match &self.index {
+            // A path with escapes can match a literal that differs from it.
+            Some(index) if !request.is_encoded => index.first_match(rules, before, request),
+            Some(_) | None => scan(&self.all, rules, before, request),
+        }
+    }
+}
+
+impl PathIndex {
+    fn first_match(&self, rules: &[Rule], before: usize, request: &RouteRequest<'_>) -> usize {
+        let path = request.path;
+        let slashes = path.bytes().enumerate().filter(|(_, byte)| *byte == b'/').map(|(at, _)| at);
+        let ends =
+            slashes.chain([path.len()]).enumerate().filter(|(depth, _)| self.depths & depth_bit(*depth) != 0);
+        let lists = ends.filter_map(|(_, end)| self.by_literal.get(&path[..end]));
+        lists.chain([&self.others]).fold(before, |first, list| scan(list, rules, first, request))
+    }
+}
+
+#[inline]
+fn scan(list: &[usize], rules: &[Rule], before: usize, request: &RouteRequest<'_>) -> usize {
+    let mut earlier = list.iter().copied().take_while(|&rule| rule < before);
+    earlier.find(|&rule| rules[rule].matches(request)).unwrap_or(before)
+}
+
+fn literal(condition: &PathCondition) -> Option<&str> {
+    match &condition.path {
+        PathMatcher::Exact(path) | PathMatcher::Prefix(path) if !condition.has_escapes => Some(path),
+        PathMatcher::Exact(_) | PathMatcher::Prefix(_) | PathMatcher::Regex(_) => None,
+    }
+}
+
+fn depth_bit(depth: usize) -> u64 {
+    1 << depth.min(63)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::{
+        super::{PathForm, Router},
+        *,
+    };
+    use crate::config::{PathMatch, RouteConfig};
+
+    const PATH: &str = "(/[abc]){1,3}/?|/";
+
+    fn condition() -> impl Strategy<Value = PathMatch> {
+        prop_oneof![8 => PATH.prop_map(PathMatch::Exact), 3 => "(/[abc]){2,3}/?".prop_map(PathMatch::Prefix), 1 => "(/[abc]){3}".prop_map(PathMatch::Regex)]
+    }
+
+    proptest! {
+        #[test]
+        fn the_index_finds_the_same_route_as_a_scan(
+            conditions in prop::collection::vec(prop::collection::vec(condition(), 1..3), INDEXED_RULES_MIN..50),
+            last in prop::option::of(PATH.prop_map(PathMatch::Prefix)),
+            paths in prop::collection::vec("(/[abcd]){1,4}/?|/", 20),
+        ) {
+            let base = RouteConfig::hosts("r", Vec::<String>::new(), "p");
+            let routes = conditions.into_iter().map(|other_paths| RouteConfig { other_paths, ..base.clone() });
+            let routes: Vec<_> = routes.chain([RouteConfig { path: last, ..base.clone() }]).collect();
+            let Router { rules, any_host, .. } = Router::compile(&routes, &["p".to_owned()], PathForm::Normalized).unwrap();
+            prop_assert!(any_host.index.is_some());
+            for path in &paths {
+                let request = RouteRequest { path, ..RouteRequest::from_server_name("h") };
+                prop_assert_eq!(any_host.first_match(&rules, usize::MAX, &request), scan(&any_host.all, &rules, usize::MAX, &request));
+            }
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! Serde implementations for the settings that routes and pools override.
+
+use std::{fmt, marker::PhantomData, time::Duration};
+
+use serde::{
+    Deserialize, Deserializer, Serialize, Serializer,
+    de::{
+        self, MapAccess, SeqAccess, Visitor,
+        value::{MapAccessDeserializer, SeqAccessDeserializer, StrDeserializer},
+    },
+    ser::SerializeMap as _,
+};
+
+use super::OneOrMany;
+use crate::{
+    spec::*,
+    units::{SizeText, format_duration},
+};
+
+always_a_table!(RouteTimeouts, RouteLimits, PoolUpstream);
+
+table!(RouteTimeouts {
+    ; connect: MaybeDuration, request_body: MaybeDuration, response_header: MaybeDuration, request: MaybeDuration,
+    stream_idle: MaybeDuration, tunnel: MaybeDuration
+} _this => Self::default());
+table!(RouteLimits { ; max_body_size: MaybeSize, rate: OneOrMany } _this => Self::default());
+table!(PoolUpstream {
+    ; max_idle, warm, idle_timeout: MaybeDuration, tcp_keepalive, send_proxy, protocol, tls, host
+} _this => Self::default());
+
+/// Serializes an optional duration as a string.
+pub(super) struct MaybeDuration(pub(super) Option<Duration>);
+
+impl Serialize for MaybeDuration {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.0.map(format_duration).serialize(serializer)
+    }
+}
+
+/// Serializes an optional number of bytes as a string.
+struct MaybeSize(Option<u64>);
+
+impl Serialize for MaybeSize {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.0.map(SizeText).serialize(serializer)
+    }
+}
+
+impl<T: Serialize> Serialize for Override<T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::Inherit => serializer.serialize_none(),
+            Self::Off => serializer.serialize_bool(false),
+            Self::Set(own) => own.serialize(serializer),
+        }
+    }
+}
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for Override<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct OverrideVisitor<T>(PhantomData<T>);
+        impl<'de, T: Deserialize<'de>> Visitor<'de> for OverrideVisitor<T> {
+            type Value = Override<T>;
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("`false` or a table")
+            }
+            fn visit_bool<E: de::Error>(self, is_on: bool) -> Result<Self::Value, E> {
+                match is_on {
+                    true => {
+                        Err(E::custom("expected `false` or a table; leave it out to use the app's setting"))
+                    }
+                    false => Ok(Override::Off),
+                }
+            }
+            fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Self::Value, A::Error> {
+                T::deserialize(MapAccessDeserializer::new(map)).map(Override::Set)
+            }
+        }
+        deserializer.deserialize_any(OverrideVisitor(PhantomData))
+    }
+}
+
+/// Deserializes one string or table, or a list of them. An empty list is rejected: it would turn a condition off.
+pub(crate) fn one_or_more<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    deserializer: D,
+) -> Result<Vec<T>, D::Error> {
+    struct ListVisitor<T>(PhantomData<T>);
+    impl<'de, T: Deserialize<'de>> Visitor<'de> for ListVisitor<T> {
+        type Value = Vec<T>;
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("one value or a list")
+        }
+        fn visit_str<E: de::Error>(self, text: &str) -> Result<Vec<T>, E> {
+            Ok(vec![T::deserialize(StrDeserializer::new(text))?])
+        }
+        fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Vec<T>, A::Error> {
+            Ok(vec![T::deserialize(MapAccessDeserializer::new(map))?])
+        }
+        fn visit_seq<A: SeqAccess<'de>>(self, seq: A) -> Result<Vec<T>, A::Error> {
+            let items = Vec::deserialize(SeqAccessDeserializer::new(seq))?;
+            if items.is_empty() { Err(de::Error::custom("the list must not be empty")) } else { Ok(items) }
+        }
+        // JSON's `null` means that the field is not set.
+        fn visit_unit<E: de::Error>(self) -> Result<Vec<T>, E> {
+            Ok(Vec::new())
+        }
+    }
+    deserializer.deserialize_any(ListVisitor(PhantomData))
+}

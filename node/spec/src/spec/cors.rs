@@ -1,0 +1,39 @@
+//! Cross-origin resource sharing (CORS), as the Fetch standard defines it.
+
+use std::time::Duration;
+
+use serde::Deserialize;
+
+use crate::units;
+
+/// The CORS policy of an app or a route. The proxy responds to preflight requests itself.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Cors {
+    /// Allowed origins: `https://app.example`, `https://*.example` for every name below a domain, or `*` for all.
+    pub origins: Vec<String>,
+    /// Methods that a preflight request may ask for.
+    pub methods: Vec<String>,
+    /// Request headers that a preflight request may ask for; empty = any.
+    pub headers: Vec<String>,
+    /// Response headers that scripts may read, besides the CORS-safelisted ones.
+    pub expose: Vec<String>,
+    /// Whether scripts may read the responses to requests with cookies or other credentials.
+    pub credentials: bool,
+    /// How long a browser may cache the response to a preflight request.
+    #[serde(deserialize_with = "units::duration")]
+    pub max_age: Duration,
+}
+
+impl Default for Cors {
+    fn default() -> Self {
+        Self {
+            origins: Vec::new(),
+            methods: ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE"].map(str::to_owned).to_vec(),
+            headers: Vec::new(),
+            expose: Vec::new(),
+            credentials: false,
+            max_age: Duration::from_secs(600),
+        }
+    }
+}

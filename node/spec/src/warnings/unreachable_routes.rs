@@ -1,0 +1,83 @@
+//! Finds routes that never match, because one earlier route matches all of their requests.
+//!
+//! Regular expressions and CEL expressions are compared only as text, so some unreachable routes are not found.
+
+use crate::{Match, Route};
+
+pub(super) fn warnings(routes: &[Route]) -> impl Iterator<Item = String> {
+    routes.iter().enumerate().filter_map(|(index, route)| {
+        let earlier = routes[..index].iter().position(|earlier| covers(earlier, route))?;
+        Some(format!(
+            "route `{}` never matches, because route `{}` comes first and matches all of its requests: swap them",
+            route.label(index),
+            routes[earlier].label(earlier)
+        ))
+    })
+}
+
+/// Whether `earlier` matches every request that `later` matches.
+fn covers(earlier: &Route, later: &Route) -> bool {
+    let (wide, narrow) = (&earlier.matches, &later.matches);
+    let covers_host = |wide: &String, narrow: &String| match wide.strip_prefix('*') {
+        Some(suffix) => narrow.ends_with(suffix),
+        None => wide == narrow,
+    };
+    covers_path(wide, narrow)
+        && covers_list(&wide.host, &narrow.host, covers_host)
+        && covers_list(&wide.methods, &narrow.methods, String::eq)
+        && wide.headers.iter().all(|(name, value)| narrow.headers.get(name) == Some(value))
+        && wide.query.iter().all(|(name, value)| narrow.query.get(name) == Some(value))
+        && (wide.expr.is_none() || wide.expr == narrow.expr)
+        && (earlier.connect || !later.connect)
+}
+
+/// Compares two lists of alternatives, where an empty list matches everything.
+fn covers_list(wide: &[String], narrow: &[String], covers: impl Fn(&String, &String) -> bool) -> bool {
+    wide.is_empty()
+        || !narrow.is_empty() && narrow.iter().all(|one| wide.iter().any(|other| covers(other, one)))
+}
+
+fn covers_path(wide: &Match, narrow: &Match) -> bool {
+    if wide.path_prefix.is_none() {
+        let has_condition = wide.path.is_some() || wide.path_regex.is_some();
+        return !has_condition || wide.path == narrow.path && wide.path_regex == narrow.path_regex;
+    }
+    let is_covered = |path: &str| {
+        let mut rests =
+            wide.path_prefixes().filter_map(|prefix| path.strip_prefix(prefix.trim_end_matches('/')));
+        rests.any(|rest| rest.is_empty() || rest.starts_with('/'))
+    };
+    let mut paths = narrow.path.iter().chain(narrow.path_prefixes()).peekable();
+    if paths.peek().is_none() { is_covered("/") } else { paths.all(|path| is_covered(path)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{Format, parse};
+
+    #[test]
+    fn a_route_is_unreachable_only_if_an_earlier_one_matches_all_of_its_requests() {
+        for (earlier, later, is_unreachable) in [
+            ("", "path = '/a'", true),
+            ("path_prefix = '/a'", "path_prefix = '/a/b', methods = ['GET']", true),
+            ("path_prefix = ['/a', '/b/']", "path_prefix = ['/b', '/a/c']", true),
+            ("path_prefix = '/'", "path_regex = 'x'", true),
+            ("host = ['*.a.test']", "host = ['x.a.test'], path = '/'", true),
+            ("path_regex = 'x'", "path_regex = 'x', headers = { a = '1' }", true),
+            ("path_prefix = '/a'", "path_prefix = '/ab'", false),
+            ("path_prefix = '/a'", "path_prefix = ['/a', '/b']", false),
+            ("path_prefix = '/a'", "", false),
+            ("path = '/a'", "path_prefix = '/a'", false),
+            ("host = ['*.a.test']", "host = ['a.test']", false),
+            ("methods = ['GET']", "path = '/a'", false),
+            ("query = { a = '1' }", "query = { a = '2' }", false),
+        ] {
+            let text = format!(
+                "[[app]]\nname = 'a'\nlisten = ['http:80']\ntargets = ['a:1']\n\
+                 route = [{{ match = {{ {earlier} }} }}, {{ match = {{ {later} }} }}]"
+            );
+            let warnings = crate::warnings(&parse(&text, Format::Toml).unwrap()[0]);
+            assert_eq!(warnings.len(), usize::from(is_unreachable), "{earlier} before {later}: {warnings:?}");
+        }
+    }
+}
