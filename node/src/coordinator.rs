@@ -14,6 +14,15 @@ use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use tokio::{sync::watch, task::JoinHandle, time::Instant};
 use tracing::{debug, info, warn};
 
+mod autoscale;
+pub(crate) mod change;
+mod dirty_set;
+mod liveness;
+pub(crate) mod pace;
+pub(crate) mod placement;
+pub(crate) mod plan;
+pub(crate) mod traffic_window;
+
 use crate::{
     cluster::{
         observed::{ObservedBalancer, ObservedState},
@@ -24,19 +33,9 @@ use crate::{
     raft::replica::{self, FIRST_NODE, Replica},
     telemetry::metrics,
 };
-
-mod autoscale;
-pub(crate) mod change;
-mod dirty_set;
-mod liveness;
-pub(crate) mod pace;
-pub(crate) mod placement;
-pub(crate) mod plan;
-mod window;
-
 use dirty_set::DirtySet;
 use plan::Plan;
-use window::BakeWindows;
+use traffic_window::BakeWindows;
 
 /// How often the coordinator plans when nothing changes, because rollout observation periods, deadlines and heartbeat
 /// timeouts expire without a notification.

@@ -15,14 +15,14 @@ use std::{
 use crate::secret::Secret;
 
 pub(crate) mod disk;
-mod value;
+pub(crate) mod secret_value;
 pub(crate) mod watch;
 
 pub use crate::control::files::{
     public_keys::public_keys,
     validate::{validate, validate_certificate},
 };
-pub(crate) use value::SecretValue;
+pub(crate) use secret_value::SecretValue;
 
 /// The in-memory directories of this process, by path. Like the file system, they are shared by all its proxies.
 static DIRECTORIES: RwLock<BTreeMap<PathBuf, Directory>> = RwLock::new(BTreeMap::new());

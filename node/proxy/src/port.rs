@@ -30,7 +30,7 @@ use crate::{
     limit::admission::ConnectionLimit,
     net::port_key::PortKey,
     port::{
-        info::{ConnectionInfo, TlsSession},
+        connection_info::{ConnectionInfo, TlsSession},
         tls_client::TlsClient,
     },
     quic::socket::DatagramRouter,
@@ -39,8 +39,8 @@ use crate::{
 };
 
 pub(crate) mod admit;
+pub(crate) mod connection_info;
 mod host_table;
-pub(crate) mod info;
 pub(crate) mod listener_filters;
 pub(crate) mod tls_client;
 mod virtual_hosts;

@@ -44,7 +44,7 @@ use crate::{
         raw_io::{self, clear_readiness},
         stream::Stream,
     },
-    port::info::DownstreamInfo,
+    port::connection_info::DownstreamInfo,
     runtime::{
         buffers::Buffer,
         clock::{Expiry, NEVER, Timer},

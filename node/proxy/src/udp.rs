@@ -40,7 +40,7 @@ use crate::{
         close::CloseReason,
         socket::{PortSockets, self_connect::reject_self_connect},
     },
-    port::{LocalBinding, LocalPort, admit, info},
+    port::{LocalBinding, LocalPort, admit, connection_info},
     runtime::{
         clock::{Expiry, NEVER, Timer, millis},
         epoll_set,
@@ -233,7 +233,7 @@ impl Relay {
         let worker = Rc::clone(&self.worker);
         // A port listens only once a generation serves it, and closes before that generation is removed.
         let Some(binding) = self.port.first() else { return };
-        let config = binding.choose(&worker, info::peer_split_key(&worker, flow.client));
+        let config = binding.choose(&worker, connection_info::peer_split_key(&worker, flow.client));
         let (local, client) = (&config.local, flow.client.ip());
         let pool = local.generation.default_pool.map(|pool| &local.pools[pool]);
         let is_client = !worker.shared.admission.is_balancer(client);

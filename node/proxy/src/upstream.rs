@@ -35,7 +35,6 @@ pub(crate) mod h2;
 pub(crate) mod hash_key;
 mod health;
 mod health_check;
-pub(crate) mod local_apps;
 #[doc(hidden)]
 pub mod one_shot;
 mod outlier;
@@ -45,6 +44,7 @@ mod resolve;
 pub(crate) mod retry;
 mod select;
 mod weighted_index;
+pub(crate) mod worker_apps;
 
 pub(crate) use resolve::{Resolver, connect_within};
 pub use resolve::{connect, connect_from};

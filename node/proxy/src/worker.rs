@@ -39,7 +39,7 @@ use crate::{
     tls::failure::FailureLog,
     upstream::{
         balance::Strategies,
-        local_apps::{LocalApps, RequestCounts},
+        worker_apps::{LocalApps, RequestCounts},
     },
     worker::{overload::Overload, preconnect::Preconnector},
 };

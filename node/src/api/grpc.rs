@@ -31,7 +31,7 @@ mod forward;
 mod health;
 mod logs;
 mod modules;
-mod names;
+pub(crate) mod node_lookup;
 mod nodes;
 mod peers;
 mod recover;

@@ -36,12 +36,12 @@ use self::{
     supervisor::StopSignals,
 };
 use super::Node;
-use crate::{agent::RunningState, host::sockets};
+use crate::{agent::RunningState, host::sockets, node::upgrade::executable_path};
 
 pub(super) mod client_policies;
 pub(crate) mod control_socket;
+pub(crate) mod executable_path;
 pub(super) mod new_process;
-mod program;
 mod protocol;
 pub(crate) mod supervisor;
 
@@ -97,7 +97,7 @@ impl UpgradeState {
     pub(super) fn new(supervisor: Option<Pid>) -> Self {
         let (events, incoming) = mpsc::channel(4);
         let supervisor = supervisor.unwrap_or_else(Pid::this);
-        let program = program::current();
+        let program = executable_path::current();
         Self { program, supervisor, is_in_progress: false, is_taking_over: false, events, incoming }
     }
 

@@ -28,7 +28,7 @@ use crate::{
     http::{self, headers::ClientInfo},
     metrics,
     net::socket::PortSockets,
-    port::{ListenerRef, ListenerState, LocalPort, PortBinding, admit, info},
+    port::{ListenerRef, ListenerState, LocalPort, PortBinding, admit, connection_info},
     quic::hot_restart::OldProcess,
     tcp::{self, socket::LazySocket},
     worker::Worker,
@@ -359,7 +359,7 @@ fn spawn_connection(
         tracing::error!(port = port.listener.port, "no app serves this listening port");
         return;
     };
-    let split_key = info::peer_split_key(worker, peer);
+    let split_key = connection_info::peer_split_key(worker, peer);
     let worker_config = binding.choose(worker, split_key);
     if is_shared || worker_config.shared.listener_filters.is_some() {
         let Some(stream) = register(stream) else { return };
@@ -378,7 +378,8 @@ fn spawn_connection(
         Protocol::Http | Protocol::Http3 => {
             let client_info = ClientInfo::with_address_kind(peer, split_key.kind, port.listener.port, false);
             let info = worker_config.shared.has_filters().then(|| {
-                info::DownstreamInfo::new(peer).connection_info(&port.listener, || stream.local_addr().ok())
+                connection_info::DownstreamInfo::new(peer)
+                    .connection_info(&port.listener, || stream.local_addr().ok())
             });
             let listener = ListenerRef { port: Rc::clone(port), binding, info, tls: None };
             let stream = LazySocket::new(stream, Rc::clone(worker));

@@ -16,7 +16,7 @@ mod hello;
 use crate::{
     config::Protocol,
     generation::{session::AdmittedConnection, state::WorkerConfig},
-    http::{self},
+    http,
     limit::admission::ConnectionPermit,
     net::{
         close::{CloseReason, reset_on_close},
@@ -25,7 +25,7 @@ use crate::{
     port::{
         ListenerRef, LocalBinding, LocalPort,
         admit::{RejectReason, admit_to_app, reject},
-        info::DownstreamInfo,
+        connection_info::DownstreamInfo,
     },
     runtime::clock::Timer,
     tcp::{self, Preamble, socket::LazySocket},

@@ -29,7 +29,7 @@ use crate::{
     net::{close::CloseReason, port_key::PortKey},
     port::{
         ListenerRef, ListenerState, LocalPort, ServerName, admit,
-        info::{self, DownstreamInfo, TlsSession},
+        connection_info::{self, DownstreamInfo, TlsSession},
         tls_client::TlsClient,
     },
     quic::{
@@ -259,7 +259,7 @@ fn spawn_connection(
         let _already_validated = incoming.retry();
         return;
     }
-    let worker_config = binding.choose(worker, info::peer_split_key(worker, peer));
+    let worker_config = binding.choose(worker, connection_info::peer_split_key(worker, peer));
     let admission =
         admit::acquire_node_permit(worker, &worker_config, peer.ip()).and_then(|permit| {
             match port.exclusive() {
@@ -351,7 +351,7 @@ async fn establish(
         connection.close(error_code::REQUEST_REJECTED, b"no app has the name");
         return None;
     };
-    let worker_config = binding.choose(&worker, info::peer_split_key(&worker, peer));
+    let worker_config = binding.choose(&worker, connection_info::peer_split_key(&worker, peer));
     let chain =
         connection.peer_identity().and_then(|chain| chain.downcast::<Vec<CertificateDer<'static>>>().ok());
     let chain = chain.map(|chain| *chain).unwrap_or_default();
@@ -405,7 +405,7 @@ fn start_handshake(
     let quic_shared = worker.shared.quic();
     let selector = ConfigSelector {
         listener: Arc::clone(&port.listener),
-        split_key: info::peer_split_key(worker, incoming.remote_address()),
+        split_key: connection_info::peer_split_key(worker, incoming.remote_address()),
         local,
         random: worker.random(),
         initial_crypto: Arc::clone(&quic_shared.initial_crypto),

@@ -7,6 +7,14 @@ use std::{collections::HashMap, time::Duration};
 use http::Method;
 use regex::bytes::Regex;
 
+pub(crate) mod alternate_encodings;
+mod ambiguity;
+mod expression;
+mod matcher;
+mod path_index;
+mod pool_cookie;
+mod split;
+
 use super::{
     direct_response::DirectResponse,
     mirror::Mirror,
@@ -14,21 +22,12 @@ use super::{
     rewrite::{EditError, HeaderEdits, Rewrite},
 };
 use crate::config::{MirrorConfig, PathMatch, RouteConfig, RouteTo};
-
-mod ambiguity;
-mod expression;
-mod matcher;
-mod path_index;
-mod pool_cookie;
-mod spellings;
-mod split;
-
+use alternate_encodings::Spellings;
 pub(crate) use ambiguity::{PathConsumers, SafePath};
 use matcher::{Matchers, compile_route_pattern};
 pub(crate) use matcher::{RouteRequest, compile_pattern};
 use path_index::RuleList;
 pub(crate) use pool_cookie::PoolCookie;
-use spellings::Spellings;
 pub(crate) use split::Split;
 
 /// The name of the pool for requests that match no route.

@@ -13,7 +13,7 @@ use crate::{
         balance::{Balance, Candidates, Strategies},
         concurrency_limit::{ConcurrencyLimits, Permit, PoolLimits, Semaphore, WaitQueue, pick_spillover},
         conn_pool::LocalEndpoint,
-        local_apps::LocalApps,
+        worker_apps::LocalApps,
     },
 };
 

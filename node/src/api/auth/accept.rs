@@ -27,9 +27,9 @@ use super::authz::AuthzLayer;
 use crate::security::{
     Credentials,
     caller::{ClientCredentials, ConnectionInfo},
+    connection_origin::Origin,
     identity::{Identity, digest},
     not_after_secs,
-    origin::Origin,
     preauth_limits::{Permit, UNAUTHENTICATED_TIMEOUT},
     verify::ChainVerifier,
 };

@@ -15,7 +15,7 @@ use super::{
     cluster::request_id,
     fan_out,
     forward::{self, Leader, on_leader},
-    logs, modules, names, nodes, spawn_blocking, targets, traffic,
+    logs, modules, node_lookup, nodes, spawn_blocking, targets, traffic,
     watches::{self, EventWatch, ExportWatch},
 };
 use crate::{
@@ -491,7 +491,7 @@ impl fleet_server::Fleet for Service {
         let fleet = self.shared.replica()?.fleet();
         if fleet.supported_schema_version() < SchemaVersion::V0_3
             && let Err(error @ (ApiError::NodeRemoved(_) | ApiError::AmbiguousNode { .. })) =
-                names::node_of(&fleet, request.get_ref())
+                node_lookup::node_of(&fleet, request.get_ref())
         {
             return Err(error.into());
         }

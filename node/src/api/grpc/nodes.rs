@@ -8,7 +8,7 @@ use flotilla_raft_store::{
 };
 use tonic::Status;
 
-use super::names;
+use super::node_lookup;
 use crate::{
     error::ApiError,
     raft::{elections, replica::Replica},
@@ -16,7 +16,7 @@ use crate::{
 
 /// Translates a `SetNodeRequest` into a change of the fleet. Performs no I/O.
 pub(super) fn change(fleet: &Fleet, request: &v1::SetNodeRequest) -> Result<(NodeId, Change), Status> {
-    let (node, member) = names::node_of(fleet, request)?;
+    let (node, member) = node_lookup::node_of(fleet, request)?;
     let set = |availability| Ok((node, Change::SetAvailability { node, availability }));
     let refuse = |reason: String| Err(ApiError::WrongAvailability(reason).into());
     let name = &member.name;
@@ -56,7 +56,7 @@ pub(super) async fn transfer_leadership(replica: &Replica, target: &str) -> Resu
             .ok_or_else(|| refuse("no other voter is up and has free disk space".to_owned()))?,
         target => {
             let fleet = replica.fleet();
-            let (node, member) = names::node(&fleet, target)?;
+            let (node, member) = node_lookup::node(&fleet, target)?;
             if !elections::is_voter(replica, node) {
                 return Err(refuse(format!("node {} is not a voter", member.name)).into());
             }

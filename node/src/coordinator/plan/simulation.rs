@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     cluster::observed::{ObservedNode, ObservedState, Readiness},
-    coordinator::{dirty_set::DirtySet, pace, placement, window::BakeWindows},
+    coordinator::{dirty_set::DirtySet, pace, placement, traffic_window::BakeWindows},
     simulated::{convergence::convergence_error, fake_proxy::FakeProxy},
 };
 

@@ -49,7 +49,7 @@ use crate::{
     cluster::observed::{
         Baseline, GenerationReport, Generations, NodeLoad, ObservedNode, ObservedState, Readiness,
     },
-    coordinator::{placement, window::BakeWindows},
+    coordinator::{placement, traffic_window::BakeWindows},
 };
 
 const REPORT_TIMEOUT: Duration = Duration::from_millis(1500);

@@ -30,7 +30,7 @@ use tokio::{
 };
 use tracing::warn;
 
-use super::{UpgradeEvent, program};
+use super::{UpgradeEvent, executable_path};
 use crate::host::data_dir;
 
 const SOCKET: &str = "upgrade";
@@ -178,13 +178,14 @@ pub fn upgrade(data_dir: &Path, binary: Option<&Path>) -> anyhow::Result<String>
     })?;
     let request = match binary {
         Some(binary) => {
-            let path =
-                program::absolute(binary).with_context(|| format!("failed to find {}", binary.display()))?;
+            let path = executable_path::absolute(binary)
+                .with_context(|| format!("failed to find {}", binary.display()))?;
             Request { binary: Some(path), is_guess: false }
         }
-        None => {
-            Request { binary: program::guess(getsockopt(&stream, PeerCredentials)?.pid()), is_guess: true }
-        }
+        None => Request {
+            binary: executable_path::guess(getsockopt(&stream, PeerCredentials)?.pid()),
+            is_guess: true,
+        },
     };
     writeln!(stream, "{}", serde_json::to_string(&request)?)?;
     let mut line = String::new();

@@ -12,7 +12,7 @@ use crate::{
     generation::state::WorkerConfig,
     limit::admission::ConnectionPermit,
     net::proxy_protocol::{self, Header, ParseError, ParseOutcome},
-    port::info::DownstreamInfo,
+    port::connection_info::DownstreamInfo,
     runtime::clock::{Expiry, Timer},
     worker::Worker,
 };

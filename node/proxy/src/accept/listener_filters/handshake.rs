@@ -18,7 +18,7 @@ use crate::{
     port::{
         LocalBinding, LocalPort, ServerName,
         admit::{admit_to_app, reject},
-        info::{DownstreamInfo, TlsSession},
+        connection_info::{DownstreamInfo, TlsSession},
         tls_client::TlsClient,
     },
     runtime::clock::{Expiry, Timer},

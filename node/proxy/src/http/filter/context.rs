@@ -12,7 +12,7 @@ use http::{HeaderName, HeaderValue};
 use tokio::time::Instant;
 
 use super::properties;
-use crate::port::info::ConnectionInfo;
+use crate::port::connection_info::ConnectionInfo;
 
 /// Longest `:path` that a filter may set, in bytes.
 const PATH_BYTES_MAX: usize = 64 * 1024;

@@ -11,7 +11,7 @@ use sha2::{Digest as _, Sha256};
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate, X509Name};
 
 use super::context::{self, ContextState, RequestInfo};
-use crate::{config::TlsVersion, port::info::ConnectionInfo};
+use crate::{config::TlsVersion, port::connection_info::ConnectionInfo};
 
 type Value = Option<Vec<u8>>;
 

@@ -33,7 +33,7 @@ impl Invocation {
 
 /// The path by which this process was started. Must be called at startup, while that path still points to the running
 /// binary.
-pub(super) fn current() -> PathBuf {
+pub(crate) fn current() -> PathBuf {
     let invocation = Invocation {
         command: env::args_os().next().unwrap_or_default().into(),
         directory: logical_current_dir().unwrap_or_default(),
@@ -46,7 +46,7 @@ pub(super) fn current() -> PathBuf {
 }
 
 /// The path by which another process was probably started; `None` if this process may not inspect it.
-pub(super) fn guess(pid: i32) -> Option<PathBuf> {
+pub(crate) fn guess(pid: i32) -> Option<PathBuf> {
     let process = PathBuf::from(format!("/proc/{pid}"));
     let arguments = fs::read(process.join("cmdline")).ok()?;
     let environment = fs::read(process.join("environ")).unwrap_or_default();
@@ -62,7 +62,7 @@ pub(super) fn guess(pid: i32) -> Option<PathBuf> {
 }
 
 /// Makes the path of an existing file absolute, and keeps its symbolic links.
-pub(super) fn absolute(path: &Path) -> io::Result<PathBuf> {
+pub(crate) fn absolute(path: &Path) -> io::Result<PathBuf> {
     fs::metadata(path)?;
     if path.is_absolute() { Ok(path.to_owned()) } else { Ok(logical_current_dir()?.join(path)) }
 }

@@ -6,7 +6,7 @@ use crate::http::path;
 
 /// The other encodings of a path that a condition is matched against, besides the normalised path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Spellings {
+pub(crate) enum Spellings {
     None,
     /// Also match the path as the client sent it, and its other percent-encodings from [`path::alternate_spellings`].
     Encoded,
@@ -16,7 +16,7 @@ pub(super) enum Spellings {
 }
 
 impl Spellings {
-    pub(super) fn for_condition(condition: &str, form: PathForm) -> Spellings {
+    pub(crate) fn for_condition(condition: &str, form: PathForm) -> Spellings {
         match form {
             PathForm::Normalized if path::contains_encoded_tilde(condition) => Spellings::EncodedTilde,
             PathForm::Normalized if path::contains_non_normal_spelling(condition) => Spellings::Encoded,
@@ -25,7 +25,7 @@ impl Spellings {
     }
 
     /// Whether `matches` is true for any of these encodings of the request path.
-    pub(super) fn any(self, request: &RouteRequest<'_>, matches: impl Fn(&str) -> bool) -> bool {
+    pub(crate) fn any(self, request: &RouteRequest<'_>, matches: impl Fn(&str) -> bool) -> bool {
         let with_tilde = |path: &str| {
             self == Spellings::EncodedTilde && path::encode_tildes(path).any(|path| matches(&path))
         };

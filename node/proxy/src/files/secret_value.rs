@@ -32,11 +32,11 @@ impl SecretValue {
         }
     }
 
-    pub(super) fn new(content: &[u8]) -> Result<SecretValue, String> {
+    pub(crate) fn new(content: &[u8]) -> Result<SecretValue, String> {
         Ok(SecretValue(Arc::new(ArcSwap::from_pointee(parse(content)?))))
     }
 
-    pub(super) fn update(&self, content: &[u8]) {
+    pub(crate) fn update(&self, content: &[u8]) {
         if let Ok(value) = parse(content) {
             self.0.store(Arc::new(value));
         }

@@ -17,7 +17,7 @@ const MATCHES_SHOWN_MAX: usize = 5;
 ///
 /// Removed nodes are included in each lookup. A name, id or prefix that matched a removed node therefore never matches
 /// another node, and a repeated command cannot act on a second node.
-pub(super) fn node<'a>(fleet: &'a Fleet, input: &str) -> Result<(NodeId, &'a Member), ApiError> {
+pub(crate) fn node<'a>(fleet: &'a Fleet, input: &str) -> Result<(NodeId, &'a Member), ApiError> {
     let all = || fleet.members.iter().map(|(node, member)| (*node, member.as_ref()));
     let is_member = |(_, member): &(NodeId, &Member)| member.availability != Availability::Left;
     // A node that rejoins gets a new id and keeps its name.
@@ -50,7 +50,7 @@ pub(super) fn node<'a>(fleet: &'a Fleet, input: &str) -> Result<(NodeId, &'a Mem
 }
 
 /// Finds the node that a request is about.
-pub(super) fn node_of<'a>(
+pub(crate) fn node_of<'a>(
     fleet: &'a Fleet,
     request: &SetNodeRequest,
 ) -> Result<(NodeId, &'a Member), ApiError> {
