@@ -16,19 +16,16 @@ use tokio::time::Instant;
 
 use crate::{
     certificate::store,
-    config::{AppConfig, Limits, NamesPolicy, Protocol, TransportProtocol},
-    generation::policy::{Policies, PolicyState},
+    config::{AppConfig, NamesPolicy, Protocol, TransportProtocol},
     generation::{
+        policy::{Policies, PolicyState},
         state::{ActiveConfig, Generation, TrafficSplit},
         stats::GenerationStats,
     },
     group::{GroupConfig, Groups, Membership},
     hot_restart::{ClientPolicies, HandedOffPorts, SocketSource},
     http::auth::{Auth, AuthContext},
-    limit::{
-        admission::{ConnectionLimit, SourceCounts},
-        rate_limit::RateLimiter,
-    },
+    limit::admission::{ConnectionLimit, SourceCounts},
     metrics,
     net::{port_key::PortKey, socket::PortSockets},
     port::{

@@ -36,7 +36,7 @@ use self::{
     supervisor::StopSignals,
 };
 use super::Node;
-use crate::{agent::RunningState, host::sockets, node::upgrade::executable_path};
+use crate::{agent::RunningState, host::sockets};
 
 pub(super) mod client_policies;
 pub(crate) mod control_socket;
