@@ -377,7 +377,7 @@ fn header_value<'a>(request: &'a Head, name: &str) -> Option<&'a [u8]> {
 }
 
 /// The body of every 401 and 403 for credentials that the proxy generates itself, and its `Content-Type` header line.
-const UNAUTHORIZED_BODY: &[u8] = b"not allowed\n";
+const UNAUTHORIZED_BODY: &[u8] = b"missing, invalid or insufficient credentials\n";
 const CONTENT_TYPE_TEXT: &str = "Content-Type: text/plain\r\n";
 
 /// Builds a 401. `challenge`: a complete `WWW-Authenticate` header line.

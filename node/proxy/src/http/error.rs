@@ -56,18 +56,18 @@ impl ProxyError {
             ProxyError::BodyTooLarge => (413, "request body too large\n"),
             ProxyError::MalformedBody => (400, "malformed request body\n"),
             ProxyError::NoRoute => (404, "no route\n"),
-            ProxyError::NoTarget => (503, "no endpoint available\n"),
+            ProxyError::NoTarget => (503, "no target available\n"),
             ProxyError::ConcurrencyLimited => (503, "too many concurrent requests\n"),
             ProxyError::RateLimited(_) => (429, "too many requests\n"),
             ProxyError::AddressDenied => (403, "client address not allowed\n"),
-            ProxyError::Unreachable => (502, "no endpoint could be reached\n"),
-            ProxyError::UpstreamRefused => (503, "the endpoint refused the request\n"),
+            ProxyError::Unreachable => (502, "failed to connect to a target\n"),
+            ProxyError::UpstreamRefused => (503, "the target refused the request\n"),
             ProxyError::LoopDetected => {
                 (508, "forwarding loop detected: a target of the app leads back to it\n")
             }
-            ProxyError::ConnectTimeout => (504, "no endpoint could be reached in time\n"),
+            ProxyError::ConnectTimeout => (504, "timed out connecting to a target\n"),
             ProxyError::Upstream(reason) => (502, reason),
-            ProxyError::ResponseTimeout => (504, "the endpoint did not respond in time\n"),
+            ProxyError::ResponseTimeout => (504, "the target did not respond in time\n"),
             ProxyError::UploadTimeout => (408, "timed out reading the request body\n"),
             ProxyError::AuthUnavailable => (503, "authentication is temporarily unavailable\n"),
             ProxyError::ClientDisconnected | ProxyError::Aborted => (502, "request aborted\n"),

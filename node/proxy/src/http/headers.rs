@@ -333,15 +333,15 @@ pub(crate) fn check_response(head: &Head, bodiless: bool) -> Result<Framing, &'s
     match (framing.transfer_encoding_count, framing.content_length_count) {
         (0, 0) if bodiless => Ok(Framing::Length(0)),
         (0, 0) => Ok(Framing::UntilClose),
-        (0, 1) if framing.content_length.is_none() => Err("the endpoint sent an invalid Content-Length\n"),
+        (0, 1) if framing.content_length.is_none() => Err("the target sent an invalid Content-Length\n"),
         (0, 1) if bodiless => Ok(Framing::Length(0)),
         (0, 1) => Ok(framing.content_length.map_or(Framing::UntilClose, Framing::Length)),
-        (0, _) => Err("the endpoint sent conflicting Content-Length headers\n"),
+        (0, _) => Err("the target sent conflicting Content-Length headers\n"),
         (_, lengths) if lengths > 0 && !bodiless => {
-            Err("the endpoint sent both Content-Length and Transfer-Encoding\n")
+            Err("the target sent both Content-Length and Transfer-Encoding\n")
         }
         (1, _) if framing.is_chunked => Ok(if bodiless { Framing::Length(0) } else { Framing::Chunked }),
-        (_, _) => Err("the endpoint sent an unsupported Transfer-Encoding\n"),
+        (_, _) => Err("the target sent an unsupported Transfer-Encoding\n"),
     }
 }
 

@@ -83,7 +83,7 @@ impl MiddlewareCall {
     ) -> Result<(), ProxyError> {
         let mut layer_response = Response::new(LayerBody::Passing);
         *layer_response.status_mut() = http::StatusCode::from_u16(response.status())
-            .map_err(|_| ProxyError::Upstream("the endpoint sent an invalid status code\n"))?;
+            .map_err(|_| ProxyError::Upstream("the target sent an invalid status code\n"))?;
         copy_editable_headers(response, layer_response.headers_mut());
         self.bridge.set_response(layer_response);
         let output =

@@ -160,7 +160,7 @@ pub(crate) fn send_upstream<F: RequestSource>(
             let is_reused = state.pooled.is_some();
             let Some(mut conn) = state.get_connection(deadline, &req).await? else { continue };
             if conn.is_http2() && req.request.method() == b"CONNECT" {
-                return Err(ProxyError::Upstream("CONNECT is not supported for HTTP/2 endpoints\n"));
+                return Err(ProxyError::Upstream("CONNECT is not supported for HTTP/2 targets\n"));
             }
             source.start_attempt(conn.is_http2() && req.has_body);
             let required_protocol = state.required_protocol;

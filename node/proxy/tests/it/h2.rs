@@ -437,7 +437,7 @@ async fn a_rapid_reset_flood_closes_the_connection() {
 async fn proxy_errors_are_sent_as_responses_in_http2() {
     let (proxy, listen) = serve_targets(Protocol::Http, &[]).await;
     let client = Client::plain(listen).await;
-    assert_eq!(client.get("/").await.unwrap(), (503, "no endpoint available\n".to_owned()));
+    assert_eq!(client.get("/").await.unwrap(), (503, "no target available\n".to_owned()));
     assert_eq!(client.get("/").await.unwrap().0, 503);
     // The proxy does not need the rest of this request, but its response still arrives.
     let (response, mut body) = client.start_request(request("POST", "/"), false).await;

@@ -462,7 +462,7 @@ async fn a_target_whose_socket_file_is_missing_is_unreachable() {
     let mut client = connect(listen).await;
     send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
     let (head, body) = read_response(&mut client).await;
-    assert_eq!((status(&head), &*body), (502, "no endpoint could be reached\n"));
+    assert_eq!((status(&head), &*body), (502, "failed to connect to a target\n"));
     eventually("the request is counted as an error", || proxy.status()[0].tally.errors == 1).await;
     // The client connection stays open, and requests succeed once the socket exists.
     let _origin = UnixOrigin::http(&path, Vec::new());

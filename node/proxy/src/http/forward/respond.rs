@@ -302,7 +302,7 @@ pub(super) async fn switch_protocols<C: Downstream>(
     upstream_response: UpstreamResponse,
 ) -> Result<KeepAlive, ProxyError> {
     if !exchange.is_upgrade && bufs.response.status() == 101 {
-        return Err(ProxyError::Upstream("the endpoint switched protocols without an upgrade request\n"));
+        return Err(ProxyError::Upstream("the target switched protocols without an upgrade request\n"));
     }
     let worker_config = Rc::clone(&exchange.worker_config);
     let RequestBuffers { response, download, response_writer, auth_headers, .. } = bufs;

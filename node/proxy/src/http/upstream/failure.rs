@@ -9,8 +9,8 @@ use crate::upstream::retry::RetryReason;
 /// processed it. Each retry uses another connection.
 const TRANSPARENT_RETRIES_MAX: u32 = 3;
 
-const TRUNCATED: &str = "the endpoint did not send a complete response\n";
-const MALFORMED: &str = "the endpoint sent a malformed response\n";
+const TRUNCATED: &str = "the target did not send a complete response\n";
+const MALFORMED: &str = "the target sent a malformed response\n";
 const HEAD_TOO_LARGE: &str = "the response of the target has more than 1000 headers or 64 KiB of them\n";
 
 /// Why an upstream attempt produced no response.
@@ -143,7 +143,7 @@ impl From<AttemptError> for ProxyError {
             AttemptError::Stale { .. } | AttemptError::Truncated => ProxyError::Upstream(TRUNCATED),
             AttemptError::Malformed => ProxyError::Upstream(MALFORMED),
             AttemptError::Http1Required { .. } => ProxyError::Upstream(
-                "the endpoint requires HTTP/1.1, and the request could not be sent again\n",
+                "the target requires HTTP/1.1, and the request could not be sent again\n",
             ),
             AttemptError::HeadTooLarge => ProxyError::Upstream(HEAD_TOO_LARGE),
             AttemptError::Unprocessed | AttemptError::Refused | AttemptError::TooManyStreams => {
