@@ -31,6 +31,19 @@ pub(crate) fn age(ms: u64) -> String {
         .collect()
 }
 
+/// Formats a duration exactly, in the syntax that flags accept: `30d`, `1d12h`, `1m30s`. Days are the largest unit.
+pub(crate) fn duration(duration: Duration) -> String {
+    const DAY: u64 = 24 * 3600;
+    let days = duration.as_secs() / DAY;
+    let rest = Duration::new(duration.as_secs() % DAY, duration.subsec_nanos());
+    let rest_text = humantime::format_duration(rest).to_string().replace(' ', "");
+    match days {
+        0 => rest_text,
+        _ if rest.is_zero() => format!("{days}d"),
+        _ => format!("{days}d{rest_text}"),
+    }
+}
+
 /// Formats a byte count in the largest unit that fits: `11.2MiB`.
 #[allow(clippy::cast_precision_loss, reason = "one decimal is shown")]
 pub(crate) fn bytes(bytes: u64) -> String {
@@ -92,6 +105,13 @@ mod tests {
         assert_eq!(rfc3339(1_748_779_200_123), "2025-06-01T12:00:00.123Z");
         assert_eq!(plural(1, "node"), "1 node");
         assert_eq!(plural(3, "node"), "3 nodes");
+    }
+
+    #[test]
+    fn a_duration_is_formatted_as_flags_accept_it() {
+        for text in ["0s", "250ms", "1m30s", "1d", "1d12h", "365d"] {
+            assert_eq!(duration(humantime::parse_duration(text).unwrap()), text);
+        }
     }
 
     #[test]

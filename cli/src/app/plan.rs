@@ -23,8 +23,13 @@ use crate::{
   flotilla app plan -f apps/ --exit-code      exit with 10 if something would change (for scripts)
 
 Change classes:
-  C0  swap: nothing closes      C3  bind a port      C4  close a port, after its drain
-  new  first generation on the node      leave  the app leaves the node")]
+  C0     update in place; no connections close
+  C2     change socket options; no connections close
+  C3     bind a port
+  C4     drain and close a port
+  C5     bind the new address, then drain and close the old one
+  new    add the app to the node
+  leave  remove the app from the node")]
 pub(crate) struct Args {
     /// Spec file (TOML, YAML or JSON), directory of spec files, or - for stdin; may be repeated
     #[arg(short, long, value_name = "FILE|DIR|-", required = true)]
@@ -146,11 +151,11 @@ fn describe_class(class: &str) -> String {
     let describe_one = |class: &str| match class {
         "C0" => "update in place, no connections close",
         "C2" => "change socket options, no connections close",
-        "C5" => "bind the new address, close the old one after its drain",
+        "C5" => "bind the new address, then drain and close the old one",
         "C3" => "bind a port",
-        "C4" => "close a port after its drain",
-        "new" => "first generation here",
-        "leave" => "the app leaves",
+        "C4" => "drain and close a port",
+        "new" => "add the app",
+        "leave" => "remove the app",
         _ => "see `flotilla app plan --help`",
     };
     class.split('+').map(describe_one).collect::<Vec<_>>().join(", ")
@@ -220,7 +225,7 @@ mod tests {
     targets[2]         + 10.0.0.13:3000
     timeouts.connect   - 30s
   n1 n2   C0: update in place, no connections close; ports 8080, 443
-  n3   C3+C4: bind a port, close a port after its drain; port 9000
+  n3   C3+C4: bind a port, drain and close a port; port 9000
   rollout   canary on 1 node, 10 % -> 100 %
 ! node n3 is down
 1 app changes, 14 unchanged.";

@@ -10,6 +10,7 @@ use crate::{
     context::key::{IssuedCredentials, UserKey},
     exit::{Exit, Failure},
     globals::GlobalArgs,
+    humanize,
 };
 
 /// Create a cluster, with the node at --addr as its first member
@@ -85,7 +86,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         None => {}
     }
     if !reply.invited.is_empty() {
-        let window = humantime::format_duration(args.join_window);
+        let window = humanize::duration(args.join_window);
         globals.output.note(format!(
             "These nodes may join automatically within {window}: {}",
             reply.invited.join(", ")

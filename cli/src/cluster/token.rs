@@ -11,7 +11,7 @@ use crate::{
     client::cluster,
     exit::{Exit, Failure},
     globals::GlobalArgs,
-    humanize::local_time,
+    humanize::{self, local_time},
     json, table,
 };
 
@@ -81,11 +81,7 @@ pub(super) fn format_granted_ttl(requested: Duration, reported_ms: u64) -> Strin
         0 => requested.min(Duration::from_secs(30 * DAY)),
         millis => Duration::from_millis(millis),
     };
-    // humantime would write 365 days as months, days, hours and so on.
-    match ttl.as_secs() {
-        seconds if seconds > DAY && seconds % DAY == 0 => format!("{}days", seconds / DAY),
-        _ => humantime::format_duration(ttl).to_string(),
-    }
+    humanize::duration(ttl)
 }
 
 /// Prints the usage hint to stderr and only the token to stdout, so that the token can be redirected to a file.

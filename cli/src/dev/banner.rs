@@ -39,7 +39,7 @@ impl Banner<'_> {
         let program = program_invocation(&self.layout.addresses());
         let nodes = plural(self.layout.nodes.len(), "node");
         let leader = &self.status.leader_name;
-        let region = format!("region dev: {nodes} up, {leader} leads (term {})", self.status.term);
+        let region = format!("region dev: {nodes} up, leader {leader} (term {})", self.status.term);
         let mut lines = vec![timed_line(&region, self.bootstrap_time, style)];
         if let Some(demo) = &self.demo {
             let summary = format!(
@@ -200,7 +200,7 @@ mod tests {
         let status =
             ClusterStatusReply { leader_name: "n2".to_owned(), term: 1, ..ClusterStatusReply::default() };
         let text = banner(&layout, &status).render(Style::PLAIN);
-        assert!(text.starts_with("✓ region dev: 3 nodes up, n2 leads (term 1)  "), "{text}");
+        assert!(text.starts_with("✓ region dev: 3 nodes up, leader n2 (term 1)  "), "{text}");
         assert!(text.contains("demo app `hello` on http://127.0.0.{1,2,3}:8080 → 3 targets"), "{text}");
         assert!(text.contains("app apply -f '/tmp/my fleet/hello-v2.toml'   #"), "{text}");
         assert!(text.contains("kill -9 12   #"), "{text}");

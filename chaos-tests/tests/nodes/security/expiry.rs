@@ -86,7 +86,7 @@ async fn certificates_are_renewed_while_nodes_run_and_after_a_month_of_downtime(
             clocks[0].environment(),
             &format!("cluster user add {ttl} --role viewer --ttl {ttl}"),
         );
-        assert!(text.contains(&format!("expires in {ttl}ays")), "{text}");
+        assert!(text.contains(&format!("expires in {ttl}.")), "{text}");
         fleet.file(&format!("{ttl}.token"), text.lines().find(|line| line.starts_with("flotilla-")).unwrap())
     };
     let tokens = [(token("30d"), 1, "the token has expired"), (token("365d"), 0, "you are 365d")];
