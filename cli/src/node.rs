@@ -69,6 +69,7 @@ pub(crate) struct RunArgs {
     /// Name of the node in the cluster [default: the host name]
     #[arg(long, env = "FLOTILLA_NODE_NAME")]
     name: Option<String>,
+    /// Region that the node runs in, such as a data center or a cloud region
     #[arg(long, env = "FLOTILLA_REGION")]
     region: Option<String>,
     /// Failure domain inside the region
@@ -104,6 +105,7 @@ pub(crate) struct RunArgs {
     /// Log filter, such as info or flotilla_node=debug,info
     #[arg(long, env = "FLOTILLA_LOG", value_name = "FILTER")]
     log_level: Option<String>,
+    /// Format of the node's own log
     #[arg(long, env = "FLOTILLA_LOG_FORMAT", value_enum, value_name = "FORMAT")]
     log_format: Option<LogFormatArg>,
     /// Take over from the running node that started this process (hot restart)

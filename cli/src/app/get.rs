@@ -25,6 +25,7 @@ const CONCURRENT_REQUESTS_MAX: usize = 16;
   flotilla app get web -o yaml
   flotilla app get web -o json | jq .limits.max_in_flight=500 | flotilla app apply -f -")]
 pub(crate) struct Args {
+    /// Name of the app
     #[arg(required_unless_present = "all")]
     app: Option<String>,
     /// Print all apps of the fleet as one file

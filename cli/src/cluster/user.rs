@@ -25,6 +25,7 @@ pub(crate) enum UserCommand {
     #[command(after_help = "Examples:
   flotilla cluster user remove ann")]
     Remove {
+        /// Name of the user
         name: String,
     },
 }
@@ -41,7 +42,9 @@ pub(crate) enum UserCommand {
 
 A viewer reads everything, a deployer changes apps, an operator also nodes and balancers, and an admin also users.")]
 pub(crate) struct AddArgs {
+    /// Name of the user
     name: String,
+    /// Role of the user, which determines what the user may change
     #[arg(long, value_enum)]
     role: Role,
     /// App that a deployer may change: a name with optional `*` wildcards, or a KEY=VALUE label; may be repeated
