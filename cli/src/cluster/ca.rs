@@ -37,12 +37,16 @@ pub(crate) async fn run(command: CaCommand, globals: &GlobalArgs) -> Result<Exit
     let client = globals.client();
     let request = RotateRequest { finish, request: Some(client.request_id()) };
     let call = async |channel| cluster(channel).rotate(request.clone()).await;
-    client.write(globals.request_timeout(), call).await?;
+    let reply = client.write(globals.request_timeout(), call).await?;
     globals.output.emit(
         "AuthorityRotated",
         || json!({ "finished": finish }),
         |style| {
-            let message = if finish { "only the new CA is trusted" } else { "the cluster has a new CA" };
+            let message = match (finish, reply.unchanged) {
+                (true, true) => "no CA rotation is in progress; nothing changed",
+                (true, false) => "only the new CA is trusted",
+                (false, _) => "the cluster has a new CA",
+            };
             format!("{} {message}", style.green("✓"))
         },
     )?;

@@ -1,11 +1,13 @@
 //! `flotilla node undrain`
 
-use flotilla_api::v1::set_node_request::Action;
+use flotilla_api::v1::{ListNodesRequest, SetNodeRequest, set_node_request::Action};
 
 use super::set;
 use crate::{
+    client::fleet,
     exit::{Exit, Failure},
     globals::GlobalArgs,
+    json,
 };
 
 /// Cancel the drain of a node, in any phase
@@ -21,5 +23,14 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    set::run(globals, args.node, Action::Undrain, "receives traffic again").await
+    let client = globals.client();
+    // The reply has only the new state, which is the same whether or not the node was draining.
+    let before = client.read(async |channel| fleet(channel).list_nodes(ListNodesRequest {}).await).await?;
+    let request =
+        SetNodeRequest { node: args.node, action: Action::Undrain.into(), ..SetNodeRequest::default() };
+    let node = set::set(&client, globals, request).await?;
+    let was_active = before.nodes.iter().any(|before| before.id == node.id && before.drain.is_none());
+    let message = if was_active { "is not draining; nothing changed" } else { "receives traffic again" };
+    globals.output.emit("Node", || json::node(&node), |_| format!("✓ {} {message}", node.name))?;
+    Ok(Exit::Done)
 }

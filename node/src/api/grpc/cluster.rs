@@ -390,8 +390,9 @@ impl Cluster for Service {
     async fn rotate(&self, request: Request<v1::RotateRequest>) -> Result<Response<v1::RotateReply>, Status> {
         let (caller, request) = on_leader!(self, request, ClusterClient::new, rotate);
         let change = enable_mtls::rotate(&caller, request.finish)?;
+        let is_rotating = caller.fleet().trust.as_ref().is_some_and(|trust| trust.authorities.len() > 1);
         check_applied(caller.propose(request_id(request.request), change).await?)?;
-        Ok(Response::new(v1::RotateReply {}))
+        Ok(Response::new(v1::RotateReply { unchanged: request.finish && !is_rotating }))
     }
 
     async fn secure(&self, request: Request<v1::SecureRequest>) -> Result<Response<v1::SecureReply>, Status> {
