@@ -132,8 +132,9 @@ pub(crate) const CODES: &[CodeExplanation] = &[
     explanation(
         "E0309",
         "the action is not valid in the node's current state",
-        "A node that is draining or being removed cannot be cordoned or uncordoned, and only a draining node can be \
-         undrained. `flotilla node list` shows the state of each node.",
+        "A node that is draining or being removed cannot be cordoned or uncordoned, and a cordoned node cannot be \
+         undrained: use `flotilla node uncordon`. Undraining an active node succeeds and changes nothing. \
+         `flotilla node list` shows the state of each node.",
     ),
     explanation(
         "E0310",
@@ -198,8 +199,9 @@ pub(crate) const CODES: &[CodeExplanation] = &[
     explanation(
         "E0403",
         "the disk is nearly full",
-        "The leader rejects changes before its data disk is full, because a node that cannot write to its \
-         Raft log cannot take part in the cluster. Reads and traffic continue. Free up space in its data directory.",
+        "The leader rejects changes while its data disk has less than `[limits] free_space_min_bytes` free, and \
+         transfers leadership to a node with free space if there is one. Reads and traffic continue, even if the disk \
+         fills up completely (E0406). Free up space in its data directory.",
     ),
     explanation(
         "E0404",
@@ -321,6 +323,12 @@ pub(crate) const CODES: &[CodeExplanation] = &[
         "the old store cannot be read",
         "`flotilla node diff` reads a directory `lost-N` in a node's data directory. That directory does not exist, \
          or the store in it is corrupted. `flotilla cluster alarm list` names the node and the store of each alarm.",
+    ),
+    explanation(
+        "E0527",
+        "there is no such alarm",
+        "No alarm has this id; it may have been cleared already. `flotilla cluster alarm list` shows the alarms and \
+         their ids. An alarm without an id cannot be cleared: it ends when its cause is resolved.",
     ),
     explanation(
         "E0530",
@@ -506,10 +514,11 @@ pub(crate) const CODES: &[CodeExplanation] = &[
     ),
     explanation(
         "W0702",
-        "the disk is nearly full",
-        "A read-only or failing disk also causes this warning. Below `[limits] free_space_min_bytes` a node rejects \
-         changes, so that it can still write to its Raft log. Its traffic continues. Free up space on the \
-         disk that holds its data directory, or give it a dedicated disk.",
+        "the disk is nearly full or not writable",
+        "Below `[limits] free_space_min_bytes` a node proposes no changes (E0403) and gives up leadership. If the disk \
+         is full, read-only or failing, the node also stops applying changes until the disk works again (E0406). Its \
+         traffic continues in both cases. Free up space on the disk that holds its data directory, or give it a \
+         dedicated disk.",
     ),
     explanation(
         "W0703",

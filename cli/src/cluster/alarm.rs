@@ -73,7 +73,7 @@ async fn clear(
     let raised: Vec<u64> = raised.iter().map(|alarm| alarm.id).collect();
     if let Some(unknown) = args.ids.iter().find(|id| !raised.contains(id)) {
         let failure = Failure::new(Exit::NotFound, format!("there is no alarm {unknown}"));
-        return Err(failure.help("`flotilla cluster alarm list` shows the alarms"));
+        return Err(failure.code("E0527").help("`flotilla cluster alarm list` shows the alarms"));
     }
     let ids = if args.all { raised } else { args.ids };
     if !ids.is_empty() {
