@@ -313,7 +313,7 @@ impl Node {
             info!("all balancers have stopped sending new sessions");
             tokio::time::sleep(IN_FLIGHT_GRACE.min(half)).await;
         } else {
-            warn!(?half, "timed out waiting for the balancers to stop sending new sessions");
+            warn!(timeout = ?half, "timed out waiting for the balancers to stop sending new sessions");
         }
     }
 

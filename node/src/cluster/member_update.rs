@@ -92,7 +92,8 @@ async fn announce(replica: &Replica, seeds: &[String], member: Member) -> Announ
     if replica.leader_term().is_some() {
         let change = Change::UpdateMember { node: replica.me(), member };
         match replica.propose(None, change).await {
-            Ok(result) => info!(answer = ?result, "own member record updated"),
+            Ok(Ok(_)) => info!("own member record updated"),
+            Ok(Err(rejection)) => info!(error = %rejection, "update of own member record rejected"),
             Err(err) => debug!(error = %err, "failed to update own member record"),
         }
         return AnnounceOutcome::Accepted;

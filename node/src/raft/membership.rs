@@ -39,6 +39,23 @@ pub(crate) enum MembershipChange {
     RemoveLearner(NodeId),
 }
 
+impl MembershipChange {
+    /// Describes the change for the log, with node names instead of ids.
+    fn describe(&self, fleet: &Fleet) -> String {
+        match self {
+            Self::AddLearner { node, address } => {
+                format!("add learner {} at {address}", fleet.node_name(*node))
+            }
+            Self::SetVoters(voters) => {
+                let names: Vec<String> = voters.iter().map(|node| fleet.node_name(*node)).collect();
+                format!("set the voters to {}", names.join(", "))
+            }
+            Self::MarkLeft(node) => format!("mark {} as removed", fleet.node_name(*node)),
+            Self::RemoveLearner(node) => format!("remove learner {}", fleet.node_name(*node)),
+        }
+    }
+}
+
 /// The facts about one member that the choice of voters depends on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct VoterCandidate {
@@ -189,15 +206,16 @@ pub(crate) async fn run(replica: Arc<Replica>, lost_after: Duration) -> anyhow::
             }
         };
         if let Some(change) = change {
+            let description = change.describe(&replica.fleet());
             match tokio::time::timeout(CHANGE_TIMEOUT, apply_change(&replica, &change)).await {
-                Ok(Ok(())) => info!(?change, "membership changed"),
+                Ok(Ok(())) => info!(change = description, "membership changed"),
                 Ok(Err(err)) => {
-                    warn!(error = %err, ?change, "failed to change the membership");
+                    warn!(error = %err, change = description, "failed to change the membership");
                     // While an earlier change is in progress, a retry fails immediately and triggers another metrics
                     // update.
                     tokio::time::sleep(replica.heartbeat).await;
                 }
-                Err(_) => warn!(?change, "membership change timed out; it may still be applied"),
+                Err(_) => warn!(change = description, "membership change timed out; it may still be applied"),
             }
         }
         // Cancel-safe: watch channels and intervals keep their state.

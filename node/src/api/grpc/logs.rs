@@ -292,7 +292,7 @@ async fn stream_from_node(
         Ok(Err(status)) if status.code() == Code::Unimplemented => {
             unavailable(format!("{name} runs {binary_version}, which does not support log streaming"))
         }
-        Ok(Err(_)) | Err(_) => unavailable(format!("{name} does not answer")),
+        Ok(Err(_)) | Err(_) => unavailable(format!("{name} did not respond")),
     };
     // The caller may have disconnected.
     let _result = sender.send(reply).await;

@@ -127,7 +127,12 @@ impl XdsService {
         let connected_via = forwarded_by.map_or_else(|| name(state.replica.me()), str::to_owned);
         let client = Client { connected_via, kind: kind.to_owned(), ..Client::default() };
         let subscriber = Subscriber { balancer: self.balancer.clone(), client, ..Subscriber::default() };
-        info!(balancer = self.balancer, peer = ?request.remote_addr(), kind, "xDS client connected");
+        info!(
+            balancer = self.balancer,
+            peer = request.remote_addr().map(tracing::field::display),
+            kind,
+            "xDS client connected"
+        );
         let id = state.xds_subscribers.register(subscriber);
         let responder = Responder::<S> {
             requests: request.into_inner(),
