@@ -287,7 +287,7 @@ pub(crate) fn rejected(rejection: &Rejection) -> Status {
         Rejection::InvalidBalancer { .. } => {
             (Code::InvalidArgument, "E0322", "see `flotilla balancer add --help`")
         }
-        Rejection::Untrusted { why } if why.starts_with("there is no secret") => {
+        Rejection::Untrusted { .. } if rejection.is_no_such_secret() => {
             (Code::FailedPrecondition, "E0612", "`flotilla secret list` lists the secrets")
         }
         Rejection::Untrusted { .. } => (

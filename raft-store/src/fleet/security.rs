@@ -26,6 +26,9 @@ const PREDECESSORS_MAX: usize = 2;
 pub const USERS_MAX: usize = 1_024;
 /// Maximum number of keys per user, who has one for each machine. At the limit, a new key replaces the oldest.
 pub const USER_KEYS_MAX: usize = 32;
+/// Start of the reason for rejecting the removal of an unknown secret. Rejections are replicated state, so the text
+/// must not change.
+const NO_SUCH_SECRET: &str = "there is no secret";
 
 /// The replicated CAs, keys, users, invitations and secrets of a cluster with mTLS.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -502,7 +505,7 @@ impl Fleet {
             }
             TrustChange::RemoveSecret { name } => {
                 if trust.secrets.remove(name).is_none() {
-                    return Err(security_rejection(&format!("there is no secret {name}")));
+                    return Err(security_rejection(&format!("{NO_SUCH_SECRET} {name}")));
                 }
                 self.teams.remove_owner(&Object::Secret(name.clone()));
                 self.record_event(at, None, None, format!("secret {name} removed"));
@@ -567,6 +570,14 @@ pub fn host_of(address: &str) -> String {
 
 fn security_rejection(reason: &str) -> Rejection {
     Rejection::Untrusted { why: reason.to_owned() }
+}
+
+impl Rejection {
+    /// Whether the command was rejected because it names a secret that does not exist. This case has no variant of its
+    /// own, because released versions store it as [`Rejection::Untrusted`].
+    pub fn is_no_such_secret(&self) -> bool {
+        matches!(self, Self::Untrusted { why } if why.starts_with(NO_SUCH_SECRET))
+    }
 }
 
 impl fmt::Display for Role {
