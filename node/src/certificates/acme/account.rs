@@ -42,38 +42,53 @@ impl AccountSession {
 }
 
 impl AcmeClient {
-    pub(super) async fn account(&self) -> Result<AccountSession, Failure> {
+    /// Returns the stored ACME account, or `None` if there is none for the configured CA. Never creates one.
+    pub(super) async fn existing_account(&self) -> Result<Option<AccountSession>, Failure> {
+        let mut cached = self.account.lock().await;
+        self.load_session(&mut cached, &self.replica.fleet()).await
+    }
+
+    /// Returns the stored ACME account, and registers a new one with the CA if there is none.
+    pub(super) async fn existing_or_new_account(&self) -> Result<AccountSession, Failure> {
+        // The lock is held throughout, so that concurrent orders create only one account.
         let mut cached = self.account.lock().await;
         let fleet = self.replica.fleet();
-        let issuer = fleet.issuer.clone().context("no CA is configured")?;
-        if let Some(session) = cached.as_ref().filter(|session| session.issuer == issuer) {
-            return Ok(session.clone());
+        if let Some(session) = self.load_session(&mut cached, &fleet).await? {
+            return Ok(session);
         }
-        let settings = &issuer.settings;
-        let roots =
-            (!settings.ca.is_empty()).then(|| self.read_secret_or_file(&fleet, &settings.ca)).transpose()?;
-        let tls = certificate::client(roots).map_err(Failure::temporary)?;
-        let builder = Account::builder_with_http(Box::new(HttpsTransport { tls }));
-        let session = match load_account(&self.replica.credentials, &fleet, &issuer)? {
-            Some(stored) => {
-                let credentials = serde_json::from_value(stored.credentials.clone().into());
-                let credentials = credentials.context("failed to parse the ACME account")?;
-                let account = builder.from_credentials(credentials).await;
-                let account =
-                    account.map_err(|error| Failure::from_acme_error(&settings.directory, error))?;
-                AccountSession { issuer, account, stored }
-            }
-            None => self.create_account(builder, &fleet, settings).await?,
-        };
+        let issuer = fleet.issuer.as_ref().context("no CA is configured")?;
+        let session = self.create_account(&fleet, &issuer.settings).await?;
         Ok(cached.insert(session).clone())
     }
 
-    async fn create_account(
+    /// Returns the cached session if it is up to date, and otherwise builds and caches one from the stored account.
+    async fn load_session(
         &self,
-        builder: AccountBuilder,
+        cached: &mut Option<AccountSession>,
         fleet: &Fleet,
-        settings: &Acme,
-    ) -> Result<AccountSession, Failure> {
+    ) -> Result<Option<AccountSession>, Failure> {
+        let Some(issuer) = fleet.issuer.clone() else { return Ok(None) };
+        if let Some(session) = cached.as_ref().filter(|session| session.issuer == issuer) {
+            return Ok(Some(session.clone()));
+        }
+        let Some(stored) = load_account(&self.replica.credentials, fleet, &issuer)? else { return Ok(None) };
+        let credentials = serde_json::from_value(stored.credentials.clone().into());
+        let credentials = credentials.context("failed to parse the ACME account")?;
+        let builder = self.account_builder(fleet, &issuer.settings)?;
+        let account = builder.from_credentials(credentials).await;
+        let account = account.map_err(|error| Failure::from_acme_error(&issuer.settings.directory, error))?;
+        Ok(Some(cached.insert(AccountSession { issuer, account, stored }).clone()))
+    }
+
+    fn account_builder(&self, fleet: &Fleet, settings: &Acme) -> Result<AccountBuilder, Failure> {
+        let roots =
+            (!settings.ca.is_empty()).then(|| self.read_secret_or_file(fleet, &settings.ca)).transpose()?;
+        let tls = certificate::client(roots).map_err(Failure::temporary)?;
+        Ok(Account::builder_with_http(Box::new(HttpsTransport { tls })))
+    }
+
+    async fn create_account(&self, fleet: &Fleet, settings: &Acme) -> Result<AccountSession, Failure> {
+        let builder = self.account_builder(fleet, settings)?;
         let contact = contact_urls(settings);
         let new = NewAccount {
             contact: &contact.iter().map(String::as_str).collect::<Vec<_>>(),
@@ -115,7 +130,7 @@ impl AcmeClient {
         {
             return Ok(());
         }
-        let session = self.account().await?;
+        let Some(session) = self.existing_account().await? else { return Ok(()) };
         send_contact(&session)
             .await
             .map_err(|error| Failure::from_acme_error(session.account.id(), error))?;

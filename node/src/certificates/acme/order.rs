@@ -37,7 +37,7 @@ impl AcmeClient {
     /// Obtains a certificate for `host`. On failure, records the error and the time of the next attempt.
     pub(in crate::certificates) async fn order(&self, host: &str) {
         let before = self.order_state(host).unwrap_or_default();
-        let failure = match self.account().await {
+        let failure = match self.existing_or_new_account().await {
             Err(failure) => failure,
             Ok(session) => match self.obtain(&session, host).await {
                 Ok(()) => return,

@@ -44,10 +44,9 @@ impl AcmeClient {
             Failure::new(Cause::Rejected, "the certificate has no authority key identifier")
         })?;
         // Only an order creates an account. During a restore, the certificates can arrive before their account.
-        if self.replica.fleet().issuer.as_ref().is_none_or(|issuer| issuer.account.is_empty()) {
-            return Err(Failure::new(Cause::Temporary, "there is no ACME account yet"));
-        }
-        let session = self.account().await?;
+        let session = self.existing_account().await?;
+        let session =
+            session.ok_or_else(|| Failure::new(Cause::Temporary, "there is no ACME account yet"))?;
         let response = session.account.renewal_info(&id).await;
         let (info, delay) =
             response.map_err(|error| Failure::from_acme_error(&session.settings().directory, error))?;
