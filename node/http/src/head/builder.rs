@@ -386,6 +386,7 @@ mod tests {
         }
         for (got, want) in [
             (with_value(0, "G T"), MalformedHead::Syntax),
+            (with_value(1, ""), MalformedHead::Syntax),
             (with_value(1, "http://b/?"), MalformedHead::Syntax),
             (with_value(2, ""), MalformedHead::Syntax),
             (with_value(2, "x"), MalformedHead::InvalidTarget),
