@@ -190,10 +190,11 @@ impl Drop for LocalHistogram {
     }
 }
 
+/// Defines a struct of per-worker metrics that are flushed together. `Name(label)` adds a field for that label's value.
 macro_rules! cells {
-    ($(#[$doc:meta])* $name:ident { $($field:ident: $kind:ident),* $(,)? }) => {
+    ($(#[$doc:meta])* $name:ident $(($label:ident))? { $($field:ident: $kind:ident),* $(,)? }) => {
         $(#[$doc])*
-        pub(crate) struct $name { $(pub(crate) $field: $kind),* }
+        pub(crate) struct $name { $(pub(crate) $label: Arc<str>,)? $(pub(crate) $field: $kind),* }
         impl Flush for $name {
             fn flush(&self) { $(self.$field.flush();)* }
         }
@@ -202,7 +203,7 @@ macro_rules! cells {
 
 cells! {
     /// Metrics of one app on one worker.
-    AppMetrics {
+    AppMetrics(app) {
         request_duration: LocalHistogram, first_byte: LocalHistogram, request_bytes: LocalCounter, response_bytes: LocalCounter,
         in_flight: LocalGauge, pending: LocalGauge, rate_limited: LocalCounter, retries_ok: LocalCounter, retries_failed: LocalCounter, retries_over_budget: LocalCounter, hedged: LocalCounter,
         closed_done: LocalCounter, closed_reset: LocalCounter, closed_idle: LocalCounter, closed_cut: LocalCounter, closed_no_target: LocalCounter,
@@ -258,6 +259,7 @@ impl AppMetrics {
         let app_counter = |name: &'static str| LocalCounter::new(counter!(name, "app" => app.clone()));
         let app_gauge = |name: &'static str| LocalGauge::new(gauge!(name, "app" => app.clone()));
         AppMetrics {
+            app: Arc::clone(app),
             request_duration: app_histogram("flotilla_http_request_duration_seconds"),
             first_byte: app_histogram("flotilla_http_time_to_first_byte_seconds"),
             request_bytes: app_counter("flotilla_http_request_bytes_total"),

@@ -132,10 +132,10 @@ impl UpstreamTransport {
 
     /// Logs why an upstream TLS handshake failed, only once until the TLS files change. Without health checks, every
     /// request would otherwise fail without a message.
-    pub(crate) fn log_handshake_failure(&self, target: &str, error: &io::Error) {
+    pub(crate) fn log_handshake_failure(&self, app: &str, target: &str, error: &io::Error) {
         if error.kind() == io::ErrorKind::InvalidData && !self.failure_logged.swap(true, Relaxed) {
             let error = error::describe(error);
-            tracing::warn!(endpoint = target, error, "TLS handshake with the upstream failed");
+            tracing::warn!(app, endpoint = target, error, "TLS handshake with the upstream failed");
         }
     }
 

@@ -675,7 +675,7 @@ async fn dial(
     let stream = Box::pin(TlsConnector::from(config).connect(name, stream)).await;
     let stream = stream.inspect_err(|error| {
         if !is_http1_alpn_rejected(required_protocol, error) {
-            transport.log_handshake_failure(&endpoint.target, error);
+            transport.log_handshake_failure(&endpoint.app_metrics.app, &endpoint.target, error);
         }
     })?;
     Ok(Stream::Tls(Box::new(stream.into())))
