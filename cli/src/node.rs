@@ -1,12 +1,12 @@
 //! `flotilla node …`: runs, lists, drains and removes nodes.
 
+pub(crate) mod change_state;
 mod check;
 mod cordon;
 mod diff;
 mod drain;
 mod list;
 mod remove;
-pub(crate) mod set;
 mod uncordon;
 mod undrain;
 mod upgrade;

@@ -1,7 +1,7 @@
 //! `flotilla target …`: lists, drains and reweights individual targets of an app, for example for maintenance.
 
+mod drain_and_weight;
 mod list;
-mod set;
 
 use clap::Subcommand;
 
@@ -13,16 +13,16 @@ use crate::{
 #[derive(Debug, Subcommand)]
 pub(crate) enum TargetCommand {
     List(list::Args),
-    Drain(set::DrainArgs),
-    Undrain(set::UndrainArgs),
-    Weight(set::WeightArgs),
+    Drain(drain_and_weight::DrainArgs),
+    Undrain(drain_and_weight::UndrainArgs),
+    Weight(drain_and_weight::WeightArgs),
 }
 
 pub(crate) fn run(command: TargetCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
     match command {
         TargetCommand::List(args) => globals.block_on(list::run(args, globals)),
-        TargetCommand::Drain(args) => globals.block_on(set::drain(args, globals)),
-        TargetCommand::Undrain(args) => globals.block_on(set::undrain(args, globals)),
-        TargetCommand::Weight(args) => globals.block_on(set::weight(args, globals)),
+        TargetCommand::Drain(args) => globals.block_on(drain_and_weight::drain(args, globals)),
+        TargetCommand::Undrain(args) => globals.block_on(drain_and_weight::undrain(args, globals)),
+        TargetCommand::Weight(args) => globals.block_on(drain_and_weight::weight(args, globals)),
     }
 }

@@ -24,9 +24,9 @@ fn the_proxy_is_layered() {
             "runtime",
             "net",
             "limit",
-            "group",
+            "app_group",
             "metrics",
-            "services",
+            "worker_services",
             "tls",
             "quic",
             "acme_challenge",
@@ -34,7 +34,7 @@ fn the_proxy_is_layered() {
             "generation http port tcp udp worker",
             "accept",
             "event_loop",
-            "control hot_restart proxy shift",
+            "control hot_restart proxy traffic_shift",
         ],
     );
 }

@@ -5,7 +5,7 @@ use flotilla_api::v1::set_node_request::Action;
 use crate::{
     exit::{Exit, Failure},
     globals::GlobalArgs,
-    node::set,
+    node::change_state,
 };
 
 /// Promote a node to a voter
@@ -45,13 +45,14 @@ pub(crate) struct TransferLeader {
 }
 
 pub(crate) async fn promote(args: Promote, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    set::run(globals, args.node, Action::Promote, "becomes a voter as soon as it has caught up").await
+    change_state::run(globals, args.node, Action::Promote, "becomes a voter as soon as it has caught up")
+        .await
 }
 
 pub(crate) async fn demote(args: Demote, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    set::run(globals, args.node, Action::Demote, "is being demoted to a learner").await
+    change_state::run(globals, args.node, Action::Demote, "is being demoted to a learner").await
 }
 
 pub(crate) async fn transfer_leader(args: TransferLeader, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    set::run(globals, args.node.unwrap_or_default(), Action::Lead, "is now the leader").await
+    change_state::run(globals, args.node.unwrap_or_default(), Action::Lead, "is now the leader").await
 }

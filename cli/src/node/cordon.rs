@@ -2,7 +2,7 @@
 
 use flotilla_api::v1::set_node_request::Action;
 
-use super::set;
+use super::change_state;
 use crate::{
     exit::{Exit, Failure},
     globals::GlobalArgs,
@@ -20,5 +20,6 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    set::run(globals, args.node, Action::Cordon, "is cordoned: no new apps will be placed on it").await
+    change_state::run(globals, args.node, Action::Cordon, "is cordoned: no new apps will be placed on it")
+        .await
 }

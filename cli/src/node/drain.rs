@@ -5,7 +5,7 @@ use std::time::Duration;
 use flotilla_api::v1::{Drain, Node, SetNodeRequest, set_node_request::Action};
 use tokio::time::{Instant, sleep};
 
-use super::set;
+use super::change_state;
 use crate::{
     client::Client,
     exit::{Exit, Failure},
@@ -69,7 +69,7 @@ impl DrainOptions {
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let client = globals.client();
     let started = Instant::now();
-    let node = set::set(&client, globals, args.terms.request(args.node, Action::Drain)).await?;
+    let node = change_state::send(&client, globals, args.terms.request(args.node, Action::Drain)).await?;
     let last_of = node.drain.as_ref().map(|drain| drain.last_of.clone()).unwrap_or_default();
     warn_if_last_node(globals, &node);
     if args.no_wait && !args.wait {
@@ -177,7 +177,7 @@ pub(super) async fn follow(
             }
         }
         // The drain continues even while no node is reachable, so ignore errors and poll again.
-        match set::fetch_node(client, node.id).await {
+        match change_state::fetch_node(client, node.id).await {
             Ok(Some(latest)) => node = latest,
             Ok(None) => return Ok(DrainOutcome::Removed(node.name)),
             Err(_) => {}

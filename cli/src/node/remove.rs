@@ -9,8 +9,8 @@ use flotilla_api::v1::{SetNodeRequest, set_node_request::Action};
 use tokio::time::{Instant, sleep};
 
 use super::{
+    change_state,
     drain::{DrainOptions, DrainOutcome, follow, warn_if_last_node},
-    set,
 };
 use crate::{
     client::Client,
@@ -54,7 +54,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     }
     let started = Instant::now();
     let request = args.terms.request(args.node, Action::Remove);
-    let node = set::set(&client, globals, SetNodeRequest { force: args.force, ..request }).await?;
+    let node = change_state::send(&client, globals, SetNodeRequest { force: args.force, ..request }).await?;
     let (id, name) = (node.id, node.name.clone());
     warn_if_last_node(globals, &node);
     if args.no_wait {
@@ -100,7 +100,7 @@ async fn wait_until_removed(
     name: &str,
 ) -> Result<(), Failure> {
     let deadline = Instant::now() + globals.rollout_timeout();
-    while !matches!(set::fetch_node(client, id).await, Ok(None)) {
+    while !matches!(change_state::fetch_node(client, id).await, Ok(None)) {
         if Instant::now() + POLL_INTERVAL > deadline {
             return Err(Failure::new(Exit::Unreachable, format!("{name} has not left within --timeout"))
                 .help(

@@ -2,7 +2,7 @@
 
 use flotilla_api::v1::{ListNodesRequest, SetNodeRequest, set_node_request::Action};
 
-use super::set;
+use super::change_state;
 use crate::{
     client::fleet,
     exit::{Exit, Failure},
@@ -28,7 +28,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     let before = client.read(async |channel| fleet(channel).list_nodes(ListNodesRequest {}).await).await?;
     let request =
         SetNodeRequest { node: args.node, action: Action::Undrain.into(), ..SetNodeRequest::default() };
-    let node = set::set(&client, globals, request).await?;
+    let node = change_state::send(&client, globals, request).await?;
     let was_active = before.nodes.iter().any(|before| before.id == node.id && before.drain.is_none());
     let message = if was_active { "is not draining; nothing changed" } else { "receives traffic again" };
     globals.output.emit("Node", || json::node(&node), |_| format!("✓ {} {message}", node.name))?;

@@ -15,6 +15,7 @@ use std::{
 use tokio::time::Instant;
 
 use crate::{
+    app_group::{GroupConfig, Groups, Membership},
     certificate::store,
     config::{AppConfig, NamesPolicy, Protocol, TransportProtocol},
     generation::{
@@ -22,7 +23,6 @@ use crate::{
         state::{ActiveConfig, Generation, TrafficSplit},
         stats::GenerationStats,
     },
-    group::{GroupConfig, Groups, Membership},
     hot_restart::{ClientPolicies, HandedOffPorts, SocketSource},
     http::auth::{Auth, AuthContext},
     limit::admission::{ConnectionLimit, SourceCounts},

@@ -19,12 +19,12 @@ mod secret;
 
 pub mod config;
 
-mod group;
+mod app_group;
 mod limit;
 pub mod metrics;
 mod net;
 mod runtime;
-mod services;
+mod worker_services;
 
 pub mod access_log;
 mod acme_challenge;
@@ -52,7 +52,7 @@ mod proxy;
 pub mod bench_support;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
-mod shift;
+mod traffic_shift;
 
 pub use config::{AppConfig, ProxyConfig};
 pub use control::{
@@ -62,18 +62,18 @@ pub use control::{
 pub use net::address::Address;
 
 pub use acme_challenge::AcmeChallenges;
+pub use app_group::{GroupConfig, Networks};
 pub use generation::{
     layers::{self, Layers},
     stats::GenerationStats,
 };
-pub use group::{GroupConfig, Networks};
 pub use hot_restart::{ClientPolicies, InheritedPort};
 pub use http::auth::{Sign, Signers, UnsignedRequest};
 #[doc(hidden)]
 pub use net::socket::mark::Mark;
 pub use proxy::{AppLoad, Changes, Extensions, ProbeListener, Proxy};
-pub use shift::ShiftError;
 pub use tls::client_auth::ClientPolicy;
+pub use traffic_shift::ShiftError;
 pub use upstream::{
     EndpointStatus, Resolution, TargetStatus, Weights,
     balance::Strategies,

@@ -22,6 +22,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use crate::{
     access_log::{self, AccessLog, Traces, Watch},
     acme_challenge::{self, AcmeChallenges},
+    app_group::GroupConfig,
     certificate::store,
     config::{AppConfig, NamesPolicy, Protocol, ProxyConfig, TransportProtocol},
     control::{
@@ -30,7 +31,6 @@ use crate::{
     },
     event_loop::{self, WorkerCommand},
     generation::{filters::Filters, layers::Layers, stats::GenerationStats},
-    group::GroupConfig,
     http::auth::Signers,
     limit::admission::Admission,
     metrics,

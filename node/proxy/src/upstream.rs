@@ -19,7 +19,9 @@ use tokio::sync::Notify;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::{balance::Layout, endpoint_stats::EndpointStats, pool_task::PoolTask, select::Selection};
-use crate::{config::PoolConfig, group::Membership, net::address::Address, tls::upstream::UpstreamTransport};
+use crate::{
+    app_group::Membership, config::PoolConfig, net::address::Address, tls::upstream::UpstreamTransport,
+};
 
 pub mod balance;
 mod breaker;

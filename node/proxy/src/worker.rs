@@ -35,13 +35,13 @@ use crate::{
     port::{KnownBindings, ListenerState, LocalPort, tls_client::TlsClient},
     runtime::{clock::millis, sweep::SweepList},
     secret::Secret,
-    services::Services,
     tls::failure::FailureLog,
     upstream::{
         balance::Strategies,
         worker_apps::{LocalApps, RequestCounts},
     },
     worker::{overload::Overload, preconnect::Preconnector},
+    worker_services::Services,
 };
 
 pub(crate) mod overload;

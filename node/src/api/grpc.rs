@@ -22,7 +22,7 @@ use crate::{
 
 mod alarms;
 mod apply;
-mod authorized;
+mod caller_context;
 mod certificates;
 mod cluster;
 mod fan_out;

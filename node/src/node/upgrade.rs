@@ -5,7 +5,8 @@
 //! 2. When it is ready, this process briefly leaves the cluster: its tasks stop and its store closes. Traffic continues.
 //! 3. The new process receives every listening socket, opens the store, joins Raft, and serves. Both processes accept
 //!    connections now.
-//! 4. This process drains its sessions and exits. Until then it enforces the new process's `client_policies`.
+//! 4. This process drains its sessions and exits. Until then it enforces the new process's client CAs and CRLs
+//!    (`client_ca_sync`).
 //!
 //! Any failure before step 4 kills the new process, and this process reopens its store. So only one of the two ever has
 //! the store, and only one is a member. Upgrade requests arrive through `control_socket`.
@@ -38,7 +39,7 @@ use self::{
 use super::Node;
 use crate::{agent::RunningState, host::sockets};
 
-pub(super) mod client_policies;
+pub(super) mod client_ca_sync;
 pub(crate) mod control_socket;
 pub(crate) mod executable_path;
 pub(super) mod new_process;
@@ -300,7 +301,7 @@ impl Node {
             supervisor::become_subreaper().context("failed to become a child subreaper")?;
         }
         let finished = self.shared.proxy.clone().shutdown(self.shared.config.drain);
-        let policies = client_policies::follow(&self.shared.config.data_dir, &self.shared.proxy);
+        let policies = client_ca_sync::follow(&self.shared.config.data_dir, &self.shared.proxy);
         tokio::pin!(finished, policies);
         let mut relay = supervisor::SignalRelay::default();
         while relay.count() < 2 {

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     config::{LogConfig, Protocol, TlsVersion},
-    services::Services,
+    worker_services::Services,
 };
 
 /// Text size in bytes at which a batch of access log records is submitted to the writer thread without waiting for the

@@ -16,7 +16,7 @@ use super::{
     builder::should_sample,
     record::{Batch, Record},
 };
-use crate::{config::TraceConfig, metrics::Outcome, net::address::Address, services::Services};
+use crate::{config::TraceConfig, metrics::Outcome, net::address::Address, worker_services::Services};
 
 pub(super) const TRACE_PARENT: &str = "traceparent";
 pub(super) const TRACE_STATE: &str = "tracestate";

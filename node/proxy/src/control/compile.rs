@@ -11,6 +11,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{PrepareError, files::preflight::preflight, port_keys};
 use crate::{
+    app_group::Membership,
     config::{
         AccessConfig, AppConfig, NamesPolicy, PoolConfig, Protocol, ProxyProtocol, RateKey, RoutePolicy,
         UpstreamProtocol,
@@ -22,7 +23,6 @@ use crate::{
         state::{Generation, UserCount},
         stats::SharedStats,
     },
-    group::Membership,
     http::{
         auth::Signers,
         error_page,

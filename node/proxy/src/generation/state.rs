@@ -19,6 +19,7 @@ use metrics::Counter;
 
 use crate::{
     access_log,
+    app_group::Membership,
     config::{AppConfig, PortConfig, Protocol},
     generation::{
         filters::Filter,
@@ -26,7 +27,6 @@ use crate::{
         policy::{Policies, RouteOverrides},
         stats::{LocalStats, SharedStats},
     },
-    group::Membership,
     http::{direct_response::Redirect, filter::LocalFilter, headers::ClientInfo, route::Router},
     limit::admission::ConnectionLimit,
     metrics::{AppMetrics, AuthMetrics, PortMetrics, TlsMetrics, UdpMetrics},

@@ -21,9 +21,9 @@ use super::{
     headers::{BadRequest, ClientInfo},
 };
 use crate::{
+    app_group::Membership,
     config::{AccessConfig, GrpcAuthConfig, JwtConfig},
     generation::state::WorkerConfig,
-    group::Membership,
     metrics::AuthMetrics,
     runtime::clock::{Expiry, millis},
 };

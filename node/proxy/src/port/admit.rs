@@ -7,10 +7,10 @@ use std::{
 };
 
 use crate::{
+    app_group::GroupFull,
     config::{AppConfig, Protocol},
     generation::policy::{RouteOverrides, has_connection_wide_access},
     generation::{session::AdmittedConnection, state::WorkerConfig},
-    group::GroupFull,
     http,
     limit::admission::{ConnectionPermit, LimitReached, SourceCounts},
     net::{close::reset_on_close, ip_rules::IpAccessList},

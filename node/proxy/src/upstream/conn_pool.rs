@@ -17,9 +17,9 @@ use crate::{
     metrics::{AppMetrics, TargetDetailMetrics, TargetMetrics},
     net::{address::Address, socket::socket_keepalive, stream::Stream},
     runtime::clock::millis,
-    services::Services,
     tls::upstream::UpstreamTransport,
     upstream::{concurrency_limit::Permit, conn::UpstreamConn, ewma::Latency, h2::ClientConn},
+    worker_services::Services,
 };
 
 mod multiplexed;

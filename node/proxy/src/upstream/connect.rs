@@ -42,7 +42,6 @@ use crate::{
     metrics::{AppMetrics, Outcome},
     net::{address::Address, socket::self_connect::reject_self_connect, stream::Stream},
     runtime::clock::{Clock, Expiry, Timer},
-    services::Services,
     upstream::{
         Endpoint,
         concurrency_limit::{self, ConcurrencyLimits, Permit},
@@ -51,6 +50,7 @@ use crate::{
         pool::{EndpointView, LocalPool, PickError},
         scale_to,
     },
+    worker_services::Services,
 };
 
 #[cfg(target_os = "linux")]

@@ -6,7 +6,6 @@ use tokio_util::sync::DropGuard;
 
 use crate::{
     config::{AppConfig, CheckKind, HashOn, MetricsDetail, PoolConfig},
-    services::Services,
     tls::upstream::UpstreamTransport,
     upstream::{
         self, Endpoint, EndpointSet, Upstream,
@@ -15,6 +14,7 @@ use crate::{
         conn_pool::LocalEndpoint,
         worker_apps::LocalApps,
     },
+    worker_services::Services,
 };
 
 pub(crate) struct Pool {

@@ -16,12 +16,12 @@ use crate::{
     config::PoolConfig,
     metrics::{AppMetrics, TargetMetrics},
     runtime::sweep::SweepList,
-    services::Services,
     tls::upstream::UpstreamTransport,
     upstream::{
         Endpoint,
         conn_pool::{EndpointSettings, LocalEndpoint, LocalEndpoints},
     },
+    worker_services::Services,
 };
 
 /// Number of requests and sessions that have begun for each app, over all workers.

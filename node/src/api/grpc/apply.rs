@@ -7,7 +7,7 @@ use flotilla_raft_store::{ApplyApp, Change, Command, Fleet, NodeId, Rejection, R
 use flotilla_spec::AppSpec;
 use tonic::Status;
 
-use super::{authorized::CallerContext, modules};
+use super::{caller_context::CallerContext, modules};
 use crate::{
     agent::extensions,
     api::{context::ControlPlane, convert, secrets},

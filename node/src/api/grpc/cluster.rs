@@ -13,7 +13,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{
     alarms,
-    authorized::CallerContext,
+    caller_context::CallerContext,
     forward::{self, Leader, on_leader},
     recover, restore, spawn_blocking,
 };

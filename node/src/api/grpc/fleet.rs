@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status};
 
 use super::{
     apply::{self, Placer},
-    authorized::CallerContext,
+    caller_context::CallerContext,
     cluster::request_id,
     fan_out,
     forward::{self, Leader, on_leader},

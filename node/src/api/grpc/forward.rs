@@ -94,7 +94,7 @@ pub(super) fn mark<T>(mut request: Request<T>) -> Request<T> {
 /// leader and returns its response; `$client` constructs the gRPC client for that.
 macro_rules! on_leader {
     ($self:ident, $request:ident, $client:path, $method:ident) => {{
-        use $crate::api::grpc::{authorized::CallerContext, forward};
+        use $crate::api::grpc::{caller_context::CallerContext, forward};
         let control = $self.shared.control_plane()?;
         let replica = control.replica.clone();
         replica.wait_for_leader().await;

@@ -11,7 +11,7 @@ use flotilla_spec::{MODULE_BYTES_MAX, MODULE_PART_BYTES_MAX, ModuleDigest, check
 use tonic::Status;
 use tracing::{info, warn};
 
-use super::authorized::CallerContext;
+use super::caller_context::CallerContext;
 use crate::{
     agent::wasm_modules,
     error::{ApiError, rejected},

@@ -13,7 +13,7 @@ use tonic::{Code, Status, Streaming};
 use tracing::info;
 
 use self::plan::{Clocks, Plan, RestoreIssue};
-use super::{apply::Placer, authorized::CallerContext, modules};
+use super::{apply::Placer, caller_context::CallerContext, modules};
 use crate::{
     api::{context::ControlPlane, convert},
     error::{ApiError, status},

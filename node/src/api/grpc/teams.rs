@@ -8,7 +8,7 @@ use flotilla_spec::AppName;
 use tonic::{Code, Request, Response, Status};
 
 use super::{
-    authorized::CallerContext, cluster::request_id, fleet::app_name, forward::on_leader, spawn_blocking,
+    caller_context::CallerContext, cluster::request_id, fleet::app_name, forward::on_leader, spawn_blocking,
 };
 use crate::{
     api::{context::NodeContext, convert},

@@ -24,12 +24,12 @@ use tokio_rustls::TlsConnector;
 
 use super::jwt::KeySet;
 use crate::{
+    app_group::Membership,
     config::JwtConfig,
     files::{
         self,
         watch::{ChangeDetector, DisplayPath, FileStamp, strip_bom},
     },
-    group::Membership,
     tls::upstream::{client_config_for, watched_ca_path},
     upstream::one_shot,
 };

@@ -31,9 +31,9 @@ use crate::{
     worker::Worker,
 };
 
-mod choice;
+mod select_connection;
 
-use choice::{AuthStatus, Choice, Usage};
+use select_connection::{AuthStatus, Choice, Usage};
 
 /// Maximum number of idle upstream connections that one client connection may keep for NTLM or Negotiate
 /// authentication. Beyond that, the oldest one is closed.
@@ -290,8 +290,8 @@ impl Table {
         let candidates: Vec<_> =
             in_scope.filter_map(|entry| Some((entry.id, entry.status, usage(entry)?))).collect();
         match self.is_multiplexed {
-            true => choice::for_stream(&candidates, credentials),
-            false => choice::for_http1(&candidates, credentials),
+            true => select_connection::for_stream(&candidates, credentials),
+            false => select_connection::for_http1(&candidates, credentials),
         }
     }
 

@@ -26,8 +26,8 @@ use crate::{
     metrics::AppMetrics,
     net::{body_io::poll_flush_frames, stream::Stream},
     runtime::{buffers::ReadBufferPool, read_buf::ReadBuffer},
-    services::Services,
     upstream::{conn::UpstreamGuard, conn_pool::PendingConnect},
+    worker_services::Services,
 };
 
 /// How long to wait for an endpoint's first bytes when it is not known to support HTTP/2.

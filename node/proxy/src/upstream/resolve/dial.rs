@@ -14,7 +14,7 @@ use tokio::{
 };
 
 use super::{Query, QueryKind, Resolver};
-use crate::{config::ResolveConfig, group::Membership, upstream::Resolution};
+use crate::{app_group::Membership, config::ResolveConfig, upstream::Resolution};
 
 /// How long to wait for one address before the next one is tried as well (RFC 8305 §5, Connection Attempt Delay).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);

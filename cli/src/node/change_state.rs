@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// Sends a request to change a node's state, such as a cordon or drain, and returns the updated node.
-pub(super) async fn set(
+pub(super) async fn send(
     client: &Client,
     globals: &GlobalArgs,
     request: SetNodeRequest,
@@ -31,7 +31,7 @@ pub(crate) async fn run(
 ) -> Result<Exit, Failure> {
     let client = globals.client();
     let request = SetNodeRequest { node, action: action.into(), ..SetNodeRequest::default() };
-    let node = set(&client, globals, request).await?;
+    let node = send(&client, globals, request).await?;
     globals.output.emit("Node", || json::node(&node), |_| format!("✓ {} {message}", node.name))?;
     Ok(Exit::Done)
 }
