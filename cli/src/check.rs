@@ -48,7 +48,7 @@ pub(crate) struct Args {
     wait: Option<Duration>,
 }
 
-/// The observed state of a fleet that the checks evaluate.
+/// The observed state of a cluster that the checks evaluate.
 #[derive(Debug, Default)]
 struct FleetSnapshot {
     surveys: Vec<NodeSurvey>,
@@ -65,7 +65,7 @@ pub(crate) struct Section {
     pub(crate) checks: Vec<Check>,
 }
 
-/// The result of one check.
+/// The result of one diagnostic check of `flotilla check`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Check {
     pub(crate) verdict: Verdict,

@@ -26,7 +26,7 @@ pub(crate) struct Args {
     dialect: Dialect,
 }
 
-/// Shell code appended to clap's bash completion script. Names fetched from the fleet take precedence over clap's
+/// Shell code appended to clap's bash completion script. Names fetched from the cluster take precedence over clap's
 /// fallback, which completes file names.
 const BASH: &str = r#"
 _flotilla_names() {

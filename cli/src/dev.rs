@@ -37,7 +37,7 @@ use crate::{
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval for polling startup conditions, which are usually met within milliseconds.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Error code for a fleet that failed to start. The node logs are kept in that case, because they contain the cause.
+/// Error code for a cluster that failed to start. The node logs are kept in that case, because they contain the cause.
 const STARTUP_FAILED: &str = "E0508";
 /// Maximum number of nodes that `flotilla dev` starts.
 const NODES_MAX: u8 = 9;

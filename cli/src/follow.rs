@@ -46,7 +46,7 @@ pub(crate) struct RolloutRef {
 /// The point at which to stop following a rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WaitUntil {
-    /// Stop when the new generation is ready on every live node.
+    /// Stop when the new config generation is ready on every live node.
     Ready,
     /// Stop when the rollout has finished, successfully or not.
     Finished,

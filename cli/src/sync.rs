@@ -38,7 +38,7 @@ const OWNER_LABEL: &str = "synced-from";
 /// Maximum length, in bytes, of the name of a `flotilla sync` instance. The name appears as the source of the events
 /// that the instance records.
 const NAME_BYTES_MAX: usize = 63;
-/// Retry delay when the fleet is unreachable or has no leader.
+/// Retry delay when the cluster is unreachable or has no leader.
 const RETRY_DELAY_UNAVAILABLE: Duration = Duration::from_secs(5);
 /// Retry delay after any other error. A rejected change may succeed later, for example once another app releases a port.
 const RETRY_DELAY_REJECTED: Duration = Duration::from_secs(60);
@@ -148,8 +148,8 @@ impl Syncer<'_> {
         }
     }
 
-    /// Applies the spec directories to the fleet once. `snapshot` is the state of their files at the start; pruning is
-    /// skipped if they have changed since.
+    /// Applies the spec directories to the cluster once. `snapshot` is the state of their files at the start; pruning
+    /// is skipped if they have changed since.
     async fn sync_once(&self, client: &mut Client, snapshot: &Snapshot) -> Result<Exit, Failure> {
         let Args { folders, name, prune, once, dry_run } = &self.args;
         snapshot.as_ref().map_err(|reason| Failure::usage(reason.clone()))?;
@@ -204,7 +204,7 @@ impl Syncer<'_> {
         apply::wait_and_report(self.globals, client, &changed, Wait::Committed).await
     }
 
-    /// Records a message as a fleet event. Errors are only logged, because sync failures are printed locally as well.
+    /// Records a message as a cluster event. Errors are only logged, because sync failures are printed locally as well.
     async fn record_event(&self, client: &Client, message: &str) {
         let Args { name, folders, .. } = &self.args;
         let folder = || Path::new(&folders[0]).file_name().unwrap_or_default().to_string_lossy().into_owned();

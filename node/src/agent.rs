@@ -53,7 +53,7 @@ pub(crate) use crash_journal::CrashJournal;
 pub(crate) use probe::ProbeSettings;
 pub(crate) use report::report;
 
-/// Delay before a rejected generation is retried; a port that was in use may be free by then.
+/// Delay before a rejected config generation is retried; a port that was in use may be free by then.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between drift checks, which compare the running state with the desired state. Apps are checked in batches.
 const DRIFT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -67,7 +67,7 @@ const RECONCILE_BATCH_SIZE: usize = 64;
 /// aborts, and the next one starts with the previous generation. If no generation is activating, a restart would not
 /// help.
 const STALL_MAX: Duration = Duration::from_secs(5);
-/// Timeout for compiling one generation. Compiling takes milliseconds; a slow generation would block all others.
+/// Timeout for compiling one config generation. Compiling takes milliseconds; a slow generation would block all others.
 const COMPILE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for compiling an app with filters, which takes a second per megabyte of module plus filter start-up.
 const COMPILE_FILTERS_TIMEOUT: Duration = Duration::from_secs(60);
@@ -88,7 +88,7 @@ pub(crate) type GenerationKey = (AppName, GenerationId);
 pub(crate) struct RunningState {
     /// Log index that the agent has fully reconciled; 0 until it has processed its initial assignments.
     pub(crate) applied: u64,
-    /// Reports for all generations that are running on or assigned to this node.
+    /// Reports for all config generations that are running on or assigned to this node.
     generations: Generations,
     /// Apps that this node should serve but is not serving on all of their ports, each with the reason.
     pub(crate) unserved: OrdMap<AppName, String>,
@@ -99,7 +99,7 @@ impl RunningState {
         &self.generations
     }
 
-    /// Generations that are serving on this node and report no problem.
+    /// Config generations that are serving on this node and report no problem.
     pub(crate) fn healthy_generations(&self) -> impl Iterator<Item = &GenerationKey> {
         let is_healthy =
             |report: &GenerationReport| report.readiness == Readiness::Serving && report.detail.is_empty();
@@ -109,9 +109,9 @@ impl RunningState {
 
 pub(crate) struct Agent {
     me: NodeId,
-    /// The fleet state that this node should serve, and the node's identity.
+    /// The cluster state that this node should serve, and the node's identity.
     desired_state: watch::Receiver<LastKnownGood>,
-    /// The fleet state that the agent is reconciling, or last reconciled.
+    /// The cluster state that the agent is reconciling, or last reconciled.
     applied_fleet: Arc<Fleet>,
     /// Apps to reconcile in the next pass, whether or not they have changed.
     dirty: BTreeSet<AppName>,
@@ -128,8 +128,8 @@ pub(crate) struct Agent {
     secrets: Arc<DecryptedSecrets>,
     records: GenerationRecords,
     crash_journal: CrashJournal,
-    /// When to next check for new generations that have served for `rollout.min_healthy` without a crash; `None` if no
-    /// generation is in that period.
+    /// When to next check for new config generations that have served for `rollout.min_healthy` without a crash; `None`
+    /// if no generation is in that period.
     next_bake_end: Option<Instant>,
     started: Instant,
     probes: Probes,
@@ -186,7 +186,8 @@ impl Agent {
         )
     }
 
-    /// Reconciles the proxy with the fleet until the node closes its ports; a port opened after that would block shutdown.
+    /// Reconciles the proxy with the cluster state until the node closes its ports; a port opened after that would
+    /// block shutdown.
     pub(crate) async fn run(mut self, closing: CancellationToken) -> anyhow::Result<()> {
         // Cancel-safe: the proxy completes commands that it has received, and their results are no longer needed.
         tokio::select! {
@@ -309,7 +310,7 @@ impl Agent {
         }
     }
 
-    /// Clears non-permanent rejections, so that those generations are retried.
+    /// Clears non-permanent rejections, so that those config generations are retried.
     fn clear_transient_rejections(&mut self) {
         for ((app, _), record) in self.records.iter_mut() {
             if record.rejection.take_if(|rejection| !rejection.is_permanent).is_some() {
@@ -341,7 +342,8 @@ impl Agent {
         !(self.pending.is_empty() && self.dirty.is_empty())
     }
 
-    /// Returns the apps that have a draining generation. They are polled, because no event is raised when a session ends.
+    /// Returns the apps that have a draining config generation. They are polled, because no event is raised when a
+    /// session ends.
     fn draining_apps(&self) -> Vec<AppName> {
         let running = self.running.borrow();
         let draining =
@@ -440,7 +442,8 @@ impl Agent {
         }
     }
 
-    /// Applies operators' target weights and drains to the proxy, before a generation can send traffic to a target.
+    /// Applies operators' target weights and drains to the proxy, before a config generation can send traffic to a
+    /// target.
     fn apply_target_weights(&self, fleet: &Fleet, apps: &BTreeSet<AppName>) {
         for app in apps {
             let set = fleet.apps.get(app).into_iter().flat_map(|app| &app.targets);
@@ -450,7 +453,8 @@ impl Agent {
         }
     }
 
-    /// Removes from `desired` the generations that are waiting for a certificate. The previous generation keeps serving.
+    /// Removes from `desired` the config generations that are waiting for a certificate. The previous generation keeps
+    /// serving.
     fn wait_for_certificates(&mut self, fleet: &Fleet, apps: &BTreeSet<AppName>, desired: &mut Assignments) {
         self.records.update(apps, |_, record| record.waiting = None);
         let missing = |key: &GenerationKey| certificates::blocking_host(fleet, self.me, key);
@@ -608,8 +612,8 @@ impl Agent {
         }
     }
 
-    /// Starts the crash observation timer of a newly activated generation, which is considered stable once it has
-    /// served for `rollout.min_healthy`.
+    /// Starts the crash observation timer of a newly activated config generation, which is considered stable once it
+    /// has served for `rollout.min_healthy`.
     fn start_bake(&mut self, fleet: &Fleet, key: &GenerationKey) {
         let Some(generation) = fleet.generations.get(key) else { return };
         #[cfg(feature = "test-hooks")]

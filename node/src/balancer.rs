@@ -148,7 +148,7 @@ impl SyncController {
         has_changed
     }
 
-    /// Recomputes the desired services, and starts or stops sync tasks to match the fleet's balancer settings.
+    /// Recomputes the desired services, and starts or stops sync tasks to match the cluster's balancer settings.
     fn update(&mut self, state: &Arc<Balancers>, fleet: &flotilla_raft_store::Fleet, is_dirty: bool) {
         let wanted = !fleet.balancers.is_empty() || state.services.receiver_count() > 0;
         if !wanted {

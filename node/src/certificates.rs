@@ -139,7 +139,7 @@ pub(crate) fn remove(fleet: &Fleet, name: &str, force: bool) -> Result<Change, S
     Ok(Change::Certificate(CertificateChange::Remove { name: name.to_owned() }))
 }
 
-/// Returns the root certificate of the fleet's internal CA, as PEM.
+/// Returns the root certificate of the cluster's internal CA, as PEM.
 pub(crate) fn root_certificate(fleet: &Fleet) -> Result<String, Status> {
     let root = fleet.root.as_ref().map(|root| root.certificate.clone());
     root.ok_or_else(|| {
@@ -207,7 +207,7 @@ pub(crate) fn check_secret(settings: &Acme, name: &str, content: &[u8]) -> Resul
     Ok(())
 }
 
-/// Rejects an app that needs a certificate which the fleet cannot obtain.
+/// Rejects an app that needs a certificate which the cluster cannot obtain.
 pub(crate) fn check_app(credentials: &Credentials, fleet: &Fleet, spec: &AppSpec) -> Result<(), Status> {
     if first_missing(fleet, spec).is_none() {
         return Ok(());

@@ -79,7 +79,8 @@ pub struct AdminSection {
     /// Whether unauthenticated clients get the viewer role, including access to the dashboard. By default, only clients
     /// with a token and the node's own OS user on the local machine have access.
     pub public: bool,
-    /// Name of a fleet certificate, as shown by `flotilla cert list`. If set, the port serves HTTPS in addition to HTTP.
+    /// Name of a certificate stored in the cluster, as shown by `flotilla cert list`. If set, the port serves HTTPS in
+    /// addition to HTTP.
     pub certificate: Option<String>,
 }
 
@@ -246,7 +247,7 @@ pub struct Config {
     pub admin_listen: SocketAddr,
     /// Whether unauthenticated clients of the admin port get the viewer role.
     pub admin_public: bool,
-    /// Name of the fleet certificate with which the admin port serves TLS.
+    /// Name of the stored certificate with which the admin port serves TLS.
     pub admin_certificate: Option<String>,
     pub join: Vec<String>,
     pub join_token_file: Option<PathBuf>,

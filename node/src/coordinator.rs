@@ -40,7 +40,7 @@ use traffic_window::BakeWindows;
 /// How often the coordinator plans when nothing changes, because rollout observation periods, deadlines and heartbeat
 /// timeouts expire without a notification.
 const TICK: Duration = Duration::from_millis(100);
-/// Delay after a proposal with an unknown outcome. The fleet state is read again before the next proposal.
+/// Delay after a proposal with an unknown outcome. The cluster state is read again before the next proposal.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Maximum number of planned commands per round, because the proposal queue is bounded. The rest follow in the next round.
@@ -75,7 +75,7 @@ pub(crate) struct CoordinatorContext {
 /// What the coordinator is waiting for; empty unless this node is the leader.
 #[derive(Default)]
 pub(crate) struct CoordinatorStatus {
-    /// Why rollouts do not advance.
+    /// What each blocked rollout is waiting for.
     pub(crate) waiting: watch::Sender<Arc<Vec<WaitStatus>>>,
     /// Why each draining node is not empty yet.
     pub(crate) drains: watch::Sender<Arc<BTreeMap<NodeId, Vec<String>>>>,
@@ -136,7 +136,8 @@ pub(crate) async fn run(context: CoordinatorContext) -> anyhow::Result<()> {
 struct Coordinator {
     term: u64,
     since: Instant,
-    /// When this leader last proposed a correction of the offset between the fleet clock and the wall clock.
+    /// When this leader last proposed a correction of the offset between the monotonic cluster clock and the wall
+    /// clock.
     clock_corrected_at: Instant,
     /// When the last rebalance check started.
     rebalanced_at: Instant,
@@ -160,7 +161,7 @@ struct Coordinator {
 /// The state that a rebalance check depends on.
 #[derive(PartialEq)]
 struct RebalanceInputs {
-    /// The Raft log index of the fleet state that the rebalance check used.
+    /// The Raft log index of the cluster state that the rebalance check used.
     index: u64,
     live: BTreeSet<NodeId>,
     lost: BTreeSet<NodeId>,
@@ -283,8 +284,8 @@ impl Coordinator {
         plan
     }
 
-    /// Returns the moves found by a finished rebalance check, and starts the next check when it is due. If the fleet
-    /// has changed in the meantime, the state machine rejects the moves.
+    /// Returns the moves found by a finished rebalance check, and starts the next check when it is due. If the cluster
+    /// state has changed in the meantime, the state machine rejects the moves.
     async fn rebalance(&mut self, fleet: &Arc<Fleet>, observed: &ObservedState) -> Vec<Transition> {
         if let Some(finished) = self.rebalance_task.take_if(|task| task.is_finished()) {
             let Ok((inputs, moves)) = finished.await else { return Vec::new() };

@@ -7,9 +7,9 @@ pub use crate::compat::failpoints::*;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failpoint {
-    /// A generation is about to be compiled. The hook runs on the compiling thread.
+    /// A config generation is about to be compiled. The hook runs on the compiling thread.
     Compile,
-    /// A generation is about to take traffic.
+    /// A config generation is about to take traffic.
     Serve,
     /// Failpoint reached when this process has just received the old process's sockets in a hot restart. The failpoint
     /// callback gets no spec labels.

@@ -341,7 +341,7 @@ impl Node {
         Ok(())
     }
 
-    /// Starts the agent, which applies the fleet state to the local proxy, with the last known good state `served`,
+    /// Starts the agent, which applies the cluster state to the local proxy, with the last known good state `served`,
     /// unless it is already running. From then on the node serves traffic even if the Raft store fails.
     fn start_agent(&mut self, served: LastKnownGood) -> ServingState {
         if let Some(serving) = self.serving.borrow().clone() {

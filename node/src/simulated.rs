@@ -356,8 +356,8 @@ impl Member {
         self.replica.handle_recall(request).await
     }
 
-    /// Handles RequestVote. Returns `None` if the candidate has left the cluster; a real node responds with an error
-    /// that says so.
+    /// Handles RequestVote. Returns `None` if the candidate has left the cluster; a real node responds with an error in
+    /// that case.
     pub async fn vote(
         &self,
         candidate: NodeId,

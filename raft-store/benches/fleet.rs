@@ -14,7 +14,7 @@ use flotilla_raft_store::{
 };
 use flotilla_spec::{AppName, AppSpec};
 
-/// Apps per log entry while the fleet is being populated.
+/// Apps per log entry while the cluster is being populated.
 const BATCH: usize = 250;
 const CHANGES: u16 = 500;
 
@@ -51,7 +51,7 @@ impl Log {
         log
     }
 
-    /// Applies a change copy-on-write, like the state machine, so that readers keep the previous fleet.
+    /// Applies a change copy-on-write, like the state machine, so that readers keep the previous cluster state.
     fn apply(&mut self, change: Change) {
         self.index += 1;
         let command = Command { request: None, time: Timestamp(self.index), change };

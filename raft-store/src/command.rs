@@ -219,7 +219,7 @@ impl Change {
     }
 }
 
-/// One app of [`Change::ApplyApps`].
+/// The new spec and placement of one app in a [`Change::ApplyApps`] command.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ApplyApp {
     pub spec: AppSpec,
@@ -229,7 +229,7 @@ pub struct ApplyApp {
     pub placed: Vec<NodeId>,
 }
 
-/// One app of [`Change::RestoreApps`].
+/// One app that a [`Change::RestoreApps`] command restores from a backup.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RestoreApp {
     pub apply: ApplyApp,
@@ -252,16 +252,17 @@ pub enum Transition {
     Complete { app: AppName, generation: GenerationId },
     /// Starts a rollback: nodes return to the rollout's `from` generation. If there is none, the rollout fails.
     RollBack { app: AppName, generation: GenerationId, reason: String },
-    /// Finishes a rollback. Every node is back on the old generation, except those named in `missing`, which timed out.
+    /// Finishes a rollback. Every node is back on the old config generation, except those named in `missing`, which
+    /// timed out.
     RolledBack { app: AppName, generation: GenerationId, missing: String },
     /// Pauses a rollout because automatic rollback is disabled or impossible. The user decides how to proceed.
     Pause { app: AppName, generation: GenerationId, reason: String },
     /// Advances the desired state of one generation on one node to `Drain` or `Remove`, never to `Serve`. Used when a
     /// generation was withdrawn or an app is moved off a node.
     Assign { node: NodeId, app: AppName, generation: GenerationId, desired: Desired },
-    /// Deletes the assignment of a generation that its node reported as removed, and frees its ports.
+    /// Deletes the assignment of a config generation that its node reported as removed, and frees its ports.
     Forget { node: NodeId, app: AppName, generation: GenerationId },
-    /// Places the serving generation on an additional node, or again on a node that is draining or removing it.
+    /// Places the serving config generation on an additional node, or again on a node that is draining or removing it.
     Place { app: AppName, generation: GenerationId, node: NodeId },
     /// Assigns an app to a node during an unfinished rollout, with the stable generation from which the rollout started.
     PlaceStable { app: AppName, generation: GenerationId, node: NodeId },

@@ -166,7 +166,7 @@ pub struct Controller {
 pub struct Event {
     /// Log index of the command that caused the event. Several events may share one.
     pub index: u64,
-    /// Wall-clock time, since the Unix epoch.
+    /// When the event happened, as wall-clock time since the Unix epoch.
     pub time: Timestamp,
     pub app: Option<AppName>,
     pub node: Option<NodeId>,
@@ -190,7 +190,7 @@ struct LogPosition {
     index: u64,
     /// Time on the cluster's monotonic clock, used to measure durations.
     time: Timestamp,
-    /// Wall-clock time, for display.
+    /// The wall-clock time of the log entry, used only for display.
     wall_time: Timestamp,
 }
 

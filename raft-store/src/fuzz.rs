@@ -9,7 +9,7 @@ use crate::{Batch, Fleet, codec};
 /// One command of each kind, encoded as existing stores hold them.
 pub(crate) static EVERY_COMMAND: LazyLock<Vec<u8>> =
     LazyLock::new(|| decode_hex(include_str!("../testdata/batch.hex")));
-/// The encoded fleet that results from applying [`EVERY_COMMAND`].
+/// The encoded cluster state that results from applying [`EVERY_COMMAND`].
 pub(crate) static FLEET: LazyLock<Vec<u8>> =
     LazyLock::new(|| decode_hex(include_str!("../testdata/fleet.hex")));
 

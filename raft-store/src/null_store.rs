@@ -26,7 +26,7 @@ pub struct NullLogStore {
     vote: Option<Vote>,
 }
 
-/// A Raft state machine that applies nothing and always publishes the same fleet.
+/// A Raft state machine that applies nothing and always publishes the same cluster state.
 #[derive(Debug)]
 pub struct NullStateMachine {
     _fleet: watch::Sender<Arc<Fleet>>,

@@ -79,7 +79,7 @@ impl History {
         self.lock().violation.clone()
     }
 
-    /// Counts one step, in which every node has acted once.
+    /// Counts one simulation step, in which every node has acted once.
     pub fn step(&self) {
         self.lock().steps += 1;
     }

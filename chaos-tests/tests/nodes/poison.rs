@@ -25,8 +25,8 @@ enum Supervisor {
     Absent,
 }
 
-/// Applies a generation that has `fault`, restarts the crashed node as `supervisor` would, and checks that no other
-/// node is affected.
+/// Applies a config generation that has `fault`, restarts the crashed node as `supervisor` would, and checks that no
+/// other node is affected.
 async fn check_only_one_node_crashes(fault: &str, bake_seconds: u64, supervisor: Supervisor) {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let (good, bad) = (origin::Echo::start("good"), origin::Echo::start("bad"));
@@ -81,7 +81,8 @@ async fn check_only_one_node_crashes(fault: &str, bake_seconds: u64, supervisor:
     assert_eq!(whoami(address).await.unwrap(), "next");
 }
 
-/// Checks that for `time` no other node activates the generation that crashed `victim`, and that the status explains why.
+/// Checks that for `time` no other node activates the config generation that crashed `victim`, and that the status
+/// explains why.
 async fn assert_rollout_waits(fleet: &TestFleet, victim: &str, time: Duration) {
     let until = Instant::now() + time;
     while Instant::now() < until {

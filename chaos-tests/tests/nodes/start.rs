@@ -37,7 +37,7 @@ const KEY_SET: &str = r#"{"keys":[{"kty":"oct","k":"bWFkZS11cC1mb3ItdGhpcy10ZXN0
 /// A test fleet with one app for each kind of state that a node must restore at startup.
 struct Deployment {
     fleet: TestFleet,
-    /// The CAs of all apps.
+    /// The CA certificates with which a client verifies all apps of the test.
     roots: String,
     /// Host and port of each HTTPS app.
     sites: Vec<(&'static str, u16)>,

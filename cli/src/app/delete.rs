@@ -167,9 +167,9 @@ async fn poll_remaining_nodes(client: &Client, deleted: &AppChanged) -> Option<R
 /// How a listed app relates to the deleted app of the same name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DeleteState {
-    /// The deleted app, which nodes are still draining.
+    /// The app was deleted, and nodes are still draining its sessions.
     Deleting,
-    /// A new app with the same name.
+    /// The app was deleted, and a new app with the same name has been created since.
     Recreated,
     /// The app before its deletion: the responding node has not applied the deletion yet.
     NotApplied,

@@ -15,7 +15,7 @@ use crate::{
 /// another client may be uploading the same module, and a new leader may have fewer bytes than the previous one.
 const STALLS_MAX: usize = 16;
 
-/// Uploads the WebAssembly filter modules that the fleet lacks, and returns once it has all of them.
+/// Uploads the WebAssembly filter modules that the cluster lacks, and returns once it has all of them.
 pub(crate) async fn upload(globals: &GlobalArgs, client: &Client, modules: &Modules) -> Result<(), Failure> {
     for (digest, code) in modules {
         upload_one(globals, client, *digest, code).await?;

@@ -41,7 +41,7 @@ pub struct Http {
     pub checks_token: bool,
 }
 
-/// What kind of failure ended an exchange.
+/// The kind of failure that ended a request-response exchange of a benchmark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ErrorClass {
     Refused,
@@ -55,7 +55,7 @@ pub enum ErrorClass {
     Other,
 }
 
-/// The failure of one exchange.
+/// Why one request-response exchange of a benchmark failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExchangeError {
     pub class: ErrorClass,
@@ -69,7 +69,7 @@ pub(super) enum Connection {
     Http { sender: SendRequest<Full<Bytes>>, http: Http, _driver: JoinSet<()> },
 }
 
-/// The line that requests a target's name.
+/// The line that a benchmark client sends over TCP to make the target respond with its name.
 const WHOAMI_LINE: &str = "whoami\n";
 /// Maximum length of a target name in bytes. Names are short, so anything longer is not a valid `whoami` response.
 const NAME_BYTES_MAX: u64 = 256;

@@ -50,7 +50,7 @@ pub enum Mode {
     Verify,
 }
 
-/// The result of one exchange.
+/// The result of one request-response exchange of a benchmark.
 pub struct Exchange {
     pub address: SocketAddr,
     /// The time that connecting took; `None` if the exchange used an open connection.

@@ -30,7 +30,7 @@ pub(super) struct LoadStats {
 #[derive(Debug, Default)]
 pub(super) struct ErrorStats {
     pub(super) count: u64,
-    /// Message of the first failure.
+    /// The message of the first error in this error class.
     pub(super) example: String,
 }
 

@@ -19,7 +19,7 @@ const RESPONSE_BYTES_MAX: u64 = 4 << 10;
 pub(super) enum WrongService {
     /// The admin port of a node, for health and metrics.
     AdminPort,
-    /// An HTTP server that is not a node.
+    /// The address belongs to an HTTP server that is not a Flotilla node.
     OtherHttp,
 }
 

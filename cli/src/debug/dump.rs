@@ -186,7 +186,7 @@ impl Write for CountingWriter {
     }
 }
 
-/// Adds the fleet-wide state, which any node can provide. A failed request is recorded in its file and does not stop
+/// Adds the cluster-wide state, which any node can provide. A failed request is recorded in its file and does not stop
 /// the others.
 async fn collect_fleet_state(client: &Client, archive: &mut DumpArchive) {
     archive.add("version.txt", &format!("flotilla {}\n", env!("CARGO_PKG_VERSION")));

@@ -30,7 +30,7 @@ pub(super) struct Banner<'a> {
     pub(super) pids: Vec<u32>,
     pub(super) bootstrap_time: Duration,
     pub(super) demo: Option<Demo>,
-    /// The fleet's data directory if it is kept on exit; `None` if it is deleted.
+    /// The cluster's data directory if it is kept on exit; `None` if it is deleted.
     pub(super) persistent_dir: Option<&'a Path>,
 }
 
@@ -153,7 +153,7 @@ fn urls(addresses: &[SocketAddr]) -> String {
 }
 
 /// Returns the command that runs this program from another terminal: its name if it is on `PATH`, otherwise its full
-/// path. Adds `--addr` unless the fleet is at the default address.
+/// path. Adds `--addr` unless the cluster is at the default address.
 fn program_invocation(addresses: &[String]) -> String {
     let exe =
         env::current_exe().and_then(|exe| exe.canonicalize()).unwrap_or_else(|_| PathBuf::from("flotilla"));

@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{exit::Failure, globals::GlobalArgs};
 
-/// Delay before a node that exited is restarted, long enough to watch the fleet operate without it. With a shorter
+/// Delay before a node that exited is restarted, long enough to watch the cluster operate without it. With a shorter
 /// delay, a killed leader would be back before the other nodes elect a new one.
 const RESTART_DELAY: Duration = Duration::from_secs(3);
 /// How long a node may take to stop before it is killed. It drains for two seconds (see `layout.rs`) and then closes

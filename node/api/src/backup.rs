@@ -27,7 +27,7 @@ pub const PART_BYTES: usize = 1 << 20;
 #[derive(Clone, Debug, PartialEq)]
 pub struct Backup {
     pub head: BackupHead,
-    /// The encoded fleet state.
+    /// The encoded cluster state.
     pub body: Vec<u8>,
     /// SHA-256 of the file without its last 32 bytes, which hold this digest.
     pub digest: [u8; DIGEST_BYTES],

@@ -75,13 +75,13 @@ pub struct PluginOptions {
 /// A filter's decision about the headers, body chunk or trailers that were passed to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Continue: forward the data.
+    /// The filter lets the request or response continue, so its data is forwarded.
     Go,
     /// Pause: hold the data until the filter resumes the stream.
     Wait,
     /// Send this local response to the client instead of the target's response.
     Reply(LocalReply),
-    /// Abort the request.
+    /// The filter aborts the request.
     Close,
 }
 
@@ -91,7 +91,7 @@ pub struct LocalReply {
     pub status: u16,
     pub fields: Pairs,
     pub body: Vec<u8>,
-    /// The status code for gRPC clients.
+    /// The `grpc-status` of the filter's response, if the client uses gRPC.
     pub grpc_status: Option<u32>,
 }
 
@@ -135,7 +135,7 @@ pub(crate) struct HostState<S> {
     pub(crate) setup: Arc<Setup>,
     pub(crate) options: Arc<PluginOptions>,
     pub(crate) memory: Option<Memory>,
-    /// Allocates memory inside the filter.
+    /// The function that the filter module exports for allocating memory in its own address space.
     pub(crate) allocate: Option<TypedFunc<i32, i32>>,
     pub(crate) limiter: Limiter,
     /// The requests in flight, by context id.

@@ -73,7 +73,7 @@ pub enum KnownHeader {
     XForwarded,
     Forwarded,
     XRealIp,
-    /// `Client-Cert` and `Client-Cert-Chain`.
+    /// The `Client-Cert` or `Client-Cert-Chain` header, which carries the client's TLS certificate (RFC 9440).
     ClientCert,
 }
 

@@ -44,7 +44,7 @@ const READER_LAG_MAX: usize = 256;
 /// A message to the access log writer thread.
 pub(crate) enum WriterMessage {
     Batch(Batch),
-    /// Asks the access log writer to write all earlier batches, and then acknowledge.
+    /// Makes the access log writer write all earlier batches, and then acknowledge on this channel.
     Flush(oneshot::Sender<()>),
 }
 
@@ -56,7 +56,7 @@ pub(crate) struct AccessLog {
     /// How many access log readers each app has. The empty name stands for all apps.
     watched: ArcSwap<BTreeMap<Box<str>, usize>>,
     history: Mutex<History>,
-    /// Whether there is a trace consumer.
+    /// Whether a consumer, such as the OTLP exporter, has subscribed to request traces.
     is_traced: AtomicBool,
     trace_sender: Mutex<Option<mpsc::Sender<Arc<Batch>>>>,
 }

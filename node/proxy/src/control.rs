@@ -64,7 +64,7 @@ pub(crate) enum Effect {
     Close { key: PortKey, listener_id: u64 },
     /// The sessions that keep a UDP port from closing must end.
     AbortUdpSessions { listener_id: u64 },
-    /// The remaining sessions of this generation must be force-closed.
+    /// The remaining sessions of this config generation must be force-closed.
     ForceClose { generation: u64 },
 }
 
@@ -77,7 +77,8 @@ pub(crate) struct ControlState {
     force_closes: Vec<ScheduledClose>,
     /// Apps that the next `reconcile` must visit.
     dirty: BTreeSet<Arc<str>>,
-    /// Ports that were bound for an app that awaits reconciliation, whether or not preparing its generation succeeded.
+    /// Ports that were bound for an app that awaits reconciliation, whether or not preparing its config generation
+    /// succeeded.
     bound: BTreeSet<PortKey>,
     /// Ports on which at least one app is about to stop listening.
     closing: BTreeSet<PortKey>,
@@ -85,7 +86,7 @@ pub(crate) struct ControlState {
     deferred: BTreeSet<u16>,
     /// Apps whose status may have changed since the last [`ControlState::take_changed`].
     changed: BTreeSet<Arc<str>>,
-    /// TLS settings that depend on files; one that several generations share may be listed several times.
+    /// TLS settings that depend on files; one that several config generations share may be listed several times.
     tls: Vec<Weak<Tls>>,
     transports: Vec<Weak<UpstreamTransport>>,
     auth: Vec<Weak<Auth>>,
@@ -144,41 +145,42 @@ struct AppState {
     policy_state: PolicyState,
     /// The generations by number. They are boxed, because even a `BTreeMap` with one entry allocates space for eleven.
     generations: BTreeMap<u64, Box<GenerationEntry>>,
-    /// The traffic split between two serving generations; `None` if at most one serves.
+    /// The traffic split between two serving config generations; `None` if at most one serves.
     shares: Option<TrafficShares>,
     /// Whether the app was evicted, so that its ports close after `EVICTED_HORIZON` rather than the full close delay.
     /// Preparing a generation clears this flag.
     is_evicted: bool,
 }
 
-/// How the clients of an app are split between two generations.
+/// How the clients of an app are split between two config generations.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TrafficShares {
     pub(crate) newer: u64,
-    /// Percentage of the clients that go to the newer generation, 1 to 99.
+    /// Percentage of the clients that go to the newer config generation, 1 to 99.
     pub(crate) percent: u8,
     pub(crate) older: u64,
 }
 
 struct GenerationEntry {
     generation: Arc<Generation>,
-    /// The pools that resolve and health-check the targets; released when no traffic can reach the generation.
+    /// The pools that resolve and health-check the targets; released when no traffic can reach the config generation.
     pools: Vec<Arc<RunningPool>>,
     phase: Phase,
-    /// Whether the generation was serving and has been replaced by another. A replaced generation keeps no port open.
+    /// Whether the config generation was serving and has been replaced by another. A replaced generation keeps no port
+    /// open.
     is_superseded: bool,
     force_close_at: Option<Instant>,
 }
 
-/// A removed generation whose remaining sessions are force-closed at `at`.
+/// A removed config generation whose remaining sessions are force-closed at `at`.
 struct ScheduledClose {
     generation: Arc<Generation>,
     at: Instant,
 }
 
 impl AppState {
-    /// Compiles the listener filters for each port of a new generation. TLS state is shared with the latest generation
-    /// if the settings are equal.
+    /// Compiles the listener filters for each port of a new config generation. TLS state is shared with the latest
+    /// generation if the settings are equal.
     fn compile_listener_filters(
         &self,
         compiled: &Compiled,
@@ -204,7 +206,7 @@ impl AppState {
         claims.flat_map(|claims| claims.names.iter().cloned()).collect()
     }
 
-    /// Whether the app will release a host name on a port once its prepared generation serves.
+    /// Whether the app will release a host name on a port once its prepared config generation serves.
     fn is_releasing(&self, key: PortKey, claim: &HostClaim) -> bool {
         let newest = self.generations.values().rev().find(|entry| entry.holds_ports());
         newest.is_some_and(|newest| {
@@ -274,7 +276,7 @@ impl GenerationEntry {
         })
     }
 
-    /// Whether the generation keeps its ports from closing.
+    /// Whether the config generation keeps its ports from closing.
     fn holds_ports(&self) -> bool {
         match self.phase {
             Phase::Prepared => !self.is_superseded,
@@ -291,7 +293,7 @@ impl ControlState {
             .any(|key| self.ports.get(&key).is_some_and(|port| port.stage == PortStage::Releasing))
     }
 
-    /// Adds a generation and binds the ports that it needs. Idempotent.
+    /// Adds a config generation and binds the ports that it needs. Idempotent.
     pub(crate) fn prepare(
         &mut self,
         compiled: &Compiled,
@@ -413,7 +415,7 @@ impl ControlState {
         self.activate(app, &[number], None, compiler)
     }
 
-    /// Splits the clients between two prepared generations, on the ports that both have.
+    /// Splits the clients between two prepared config generations, on the ports that both have.
     pub(crate) fn split_traffic(
         &mut self,
         app: &str,
@@ -538,7 +540,8 @@ impl ControlState {
         }
     }
 
-    /// Ends the traffic split when one of its two generations is drained or removed. The other one gets all clients.
+    /// Ends the traffic split when one of its two config generations is drained or removed. The other one gets all
+    /// clients.
     fn end_split(&mut self, app: &str, number: u64) {
         let Some(app_state) = self.apps.get_mut(app) else { return };
         let Some(TrafficShares { newer, older, .. }) = app_state.shares else { return };
@@ -558,8 +561,8 @@ impl ControlState {
         }
     }
 
-    /// Performs all state changes of ports and generations that are due at `now`, and returns the side effects to
-    /// execute. Idempotent.
+    /// Performs all state changes of ports and config generations that are due at `now`, and returns the side effects
+    /// to execute. Idempotent.
     pub(crate) fn reconcile(&mut self, now: Instant, horizon: Duration) -> Vec<Effect> {
         let mut effects = Vec::new();
         for (key, app) in self.due_ports() {
@@ -682,7 +685,7 @@ impl ControlState {
         closes.then_some(Effect::Close { key, listener_id })
     }
 
-    /// Releases the generations and pools that no traffic can reach any more.
+    /// Releases the config generations and pools that no traffic can reach any more.
     fn release_unreachable(&mut self, now: Instant) {
         let ControlState { apps, ports, force_closes, dirty, .. } = self;
         let is_served = |generation: &Generation| {
@@ -960,8 +963,8 @@ impl ControlState {
         held.map(|(key, port)| (*key, Arc::clone(&port.sockets))).collect()
     }
 
-    /// Returns the client certificate policies of all serving ports. During a traffic split, the older generation's is
-    /// used.
+    /// Returns the client certificate policies of all serving ports. During a traffic split, the older config
+    /// generation's is used.
     pub(crate) fn client_policies(&self) -> ClientPolicies {
         let mut policies = BTreeMap::new();
         for (name, app) in &self.apps {
@@ -975,7 +978,7 @@ impl ControlState {
         policies.into_iter().filter_map(|(port, policy)| Some((port, policy?))).collect()
     }
 
-    /// Returns the TLS settings of an app on a port, in all its generations.
+    /// Returns the TLS settings of an app on a port, in all its config generations.
     pub(crate) fn tls_at(&self, app: &str, address: SocketAddr) -> Vec<Arc<Tls>> {
         let entries = self.apps.get(app).into_iter().flat_map(|app| app.generations.values());
         let ports = entries.flat_map(|entry| entry.tls_ports());
@@ -991,7 +994,7 @@ impl ControlState {
         self.apps.get(app)?.generations.get(&number).map(Box::as_ref)
     }
 
-    /// Returns a generation's entry for modification, and marks its app for the next reconciliation.
+    /// Returns a config generation's entry for modification, and marks its app for the next reconciliation.
     fn entry_mut(&mut self, app: &str, number: u64) -> Option<&mut GenerationEntry> {
         let (name, _) = self.apps.get_key_value(app)?;
         self.dirty.insert(Arc::clone(name));

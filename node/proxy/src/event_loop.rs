@@ -41,15 +41,15 @@ pub(crate) enum WorkerCommand {
     StartFilters { listener_id: u64, binding: Arc<PortBinding> },
     /// Abort the sessions of a closing UDP port.
     AbortUdpSessions { listener_id: u64 },
-    /// Abort all connections and requests that still use a generation.
+    /// Abort all connections and requests that still use a config generation.
     AbortGeneration { generation: u64 },
     /// Drain client connections gracefully, spread over this period; `None` = stop draining.
     Drain { period: Option<Duration> },
     /// The node is shutting down: wake every waiting task, so that it rechecks its state.
     Stop,
-    /// Abort all connections.
+    /// Abort all connections of the worker thread.
     AbortAll,
-    /// Tells the worker thread to exit.
+    /// Stop the worker thread.
     Exit,
     /// Preconnect to the endpoints of a pool, for as long as the pool runs.
     Preconnect { pool: sync::Weak<RunningPool> },

@@ -45,7 +45,7 @@ pub type ClientPolicies = BTreeMap<(Arc<str>, SocketAddr), Arc<ClientPolicy>>;
 #[derive(Default)]
 pub(crate) enum SocketSource {
     #[default]
-    /// Bind new sockets.
+    /// The port binds new sockets instead of inheriting them from the old process.
     Bind,
     /// The port gets its sockets later, from the old process.
     Await,
@@ -69,7 +69,7 @@ impl SocketSource {
 }
 
 impl Proxy {
-    /// Prepares generations without binding sockets from now on, until [`Proxy::inherit`] is called.
+    /// Prepares config generations without binding sockets from now on, until [`Proxy::inherit`] is called.
     pub fn await_sockets(&self) {
         self.state().source = SocketSource::Await;
     }
@@ -97,7 +97,7 @@ impl Proxy {
         self.state().inherit(ports, workers)
     }
 
-    /// Closes all inherited sockets that no generation uses.
+    /// Closes all inherited sockets that no config generation uses.
     pub fn close_unused_inherited_sockets(&self) {
         self.state().source = SocketSource::Bind;
     }

@@ -38,7 +38,7 @@ pub(crate) trait Flush {
     fn flush(&self);
 }
 
-/// All live metric groups of one worker.
+/// The metric structs of one worker thread that are still in use, and so must be flushed.
 #[derive(Default)]
 pub(crate) struct Registry(SweepList<Weak<dyn Flush>>);
 
@@ -66,7 +66,7 @@ fn flush(group: &Weak<dyn Flush>) -> bool {
     group.upgrade().inspect(|group| group.flush()).is_some()
 }
 
-/// One worker's part of a counter.
+/// A counter that one worker thread increments without atomics, and flushes to the process-wide counter.
 pub(crate) struct LocalCounter {
     pending: Cell<u64>,
     handle: Counter,
@@ -93,7 +93,7 @@ impl LocalCounter {
         LocalCounter::new(Counter::noop())
     }
 
-    /// Returns what was counted since the last flush.
+    /// Returns the amount that was added to the counter since its last flush.
     #[cfg(test)]
     pub(crate) fn pending(&self) -> u64 {
         self.pending.get()
@@ -669,7 +669,7 @@ pub(crate) fn certificates_reloaded(result: &'static str) {
     counter!("flotilla_tls_certificates_reloaded_total", "result" => result).increment(1);
 }
 
-/// Sets the generation that serves an app.
+/// Sets the config generation that serves an app.
 pub(crate) fn set_serving_generation(app: &Arc<str>, generation: u64) {
     #[allow(clippy::cast_precision_loss, reason = "a gauge is a float; generations stay far below 2^53")]
     gauge!("flotilla_listener_generation", "app" => app.clone()).set(generation as f64);
@@ -680,7 +680,7 @@ pub(crate) fn record_drain_duration(app: &Arc<str>, after: Duration) {
     histogram!("flotilla_listener_drain_duration_seconds", "app" => app.clone()).record(after.as_secs_f64());
 }
 
-/// Counts a generation whose sessions were aborted at the drain deadline.
+/// Counts a config generation whose sessions were aborted at the drain deadline.
 pub(crate) fn drain_forced(app: &Arc<str>) {
     counter!("flotilla_listener_drain_forced_total", "app" => app.clone()).increment(1);
 }

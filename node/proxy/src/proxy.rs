@@ -106,7 +106,7 @@ impl Changes {
     }
 }
 
-/// A private loopback listener that routes to one generation, for probes. Closed when dropped.
+/// A private loopback listener that routes to one config generation, for probes. Closed when dropped.
 pub struct ProbeListener {
     inner: Weak<Inner>,
     listener_id: u64,
@@ -287,7 +287,7 @@ impl Proxy {
         self.prepare_compiled(self.compile(app)?).await
     }
 
-    /// Prepares a generation like [`Proxy::prepare`], from the result of [`Proxy::compile`].
+    /// Prepares a config generation like [`Proxy::prepare`], from the result of [`Proxy::compile`].
     pub async fn prepare_compiled(&self, app: Compiled) -> Result<(), PrepareError> {
         let mut changed = self.changed();
         let result = loop {
@@ -381,7 +381,7 @@ impl Proxy {
         Ok(())
     }
 
-    /// Takes a generation out of service. Its ports begin to close unless another generation has them.
+    /// Takes a config generation out of service. Its ports begin to close unless another generation has them.
     pub fn drain(&self, app: &str, generation: u64) -> Result<(), UnknownGeneration> {
         let mut state = self.0.state();
         state.drain(app, generation)?;
@@ -427,7 +427,7 @@ impl Proxy {
         Ok(door)
     }
 
-    /// Returns the status of every generation that has not been removed.
+    /// Returns the status of every config generation that has not been removed.
     pub fn status(&self) -> Vec<GenerationStatus> {
         self.0.state().status(Instant::now())
     }
@@ -509,7 +509,7 @@ impl Proxy {
         Duration::from_millis(self.0.stalled_millis.load(Relaxed))
     }
 
-    /// Returns the stats of one generation; `None` if it is not running.
+    /// Returns the stats of one config generation; `None` if it is not running.
     pub fn generation_stats(&self, app: &str, generation: u64) -> Option<GenerationStats> {
         self.0.state().stats(app, generation)
     }

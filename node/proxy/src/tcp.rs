@@ -214,7 +214,7 @@ pub(crate) async fn serve_with_preamble(
     }
 }
 
-/// A running TCP session. It holds a guard that marks its generation as in use, but no large data.
+/// A running TCP session. It holds a guard that marks its config generation as in use, but no large data.
 struct Session {
     upstream: Stream,
     idle: Duration,
@@ -377,7 +377,7 @@ impl DeferredOptions {
     }
 }
 
-/// The two connections of a session.
+/// The client connection and the upstream connection of a TCP session.
 pub(crate) struct Streams {
     pub(crate) client: TcpStream,
     pub(crate) upstream: TcpStream,
@@ -726,7 +726,7 @@ impl<'a> Direction<'a> {
         Ok(n)
     }
 
-    /// Returns the buffer and the pipe to the worker.
+    /// Returns the copy buffer and the splice pipe to the worker's pools.
     fn release_buffers(&mut self, worker: &Worker) {
         if let Some(buffer) = self.buffer.take() {
             worker.buffers.put(buffer);

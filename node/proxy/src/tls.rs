@@ -58,7 +58,8 @@ pub(crate) struct Settings {
 }
 
 impl Tls {
-    /// Loads the files in `config`. `previous` is the same port in an earlier generation, whose session tickets stay valid.
+    /// Loads the files in `config`. `previous` is the same port in an earlier config generation, whose session tickets
+    /// stay valid.
     pub(crate) fn load(config: &TlsConfig, previous: Option<&Tls>) -> Result<Tls, String> {
         // Taken before the files are read, so that a change in between is detected by the next refresh.
         let stamps = files::file_stamps(config);

@@ -130,8 +130,8 @@ struct Relay {
     /// Polls the target sockets of all sessions; created with the first session.
     poller: Option<TargetPoller>,
     registry: Option<mio::Registry>,
-    /// One timer for each generation that UDP sessions use or have used. Aborting a timer closes the sessions of its
-    /// generation.
+    /// One timer for each config generation that UDP sessions use or have used. Aborting a timer closes the sessions of
+    /// its generation.
     generations: Vec<(u64, Timer)>,
     sweep_timer: Timer,
     sweep_cursor: usize,
@@ -541,7 +541,7 @@ impl Relay {
         matching.into_iter().for_each(|id| self.close_session(id, CloseReason::Cut));
     }
 
-    /// Registers a timer for this generation, so that the relay is notified when its sessions must be aborted.
+    /// Registers a timer for this config generation, so that the relay is notified when its sessions must be aborted.
     fn watch_generation(&mut self, generation: u64) {
         if self.generations.iter().all(|(existing, _)| *existing != generation) {
             let timer = self.worker.clock.timer();
@@ -550,7 +550,7 @@ impl Relay {
         }
     }
 
-    /// Closes the sessions of force-closed generations, and those that have reached the idle timeout.
+    /// Closes the sessions of force-closed config generations, and those that have reached the idle timeout.
     fn poll_timers(&mut self, cx: &mut Context<'_>) {
         let worker = Rc::clone(&self.worker);
         let mut cut = Vec::new();

@@ -131,7 +131,7 @@ pub(crate) struct Worker {
     pub(crate) handshake_failures: FailureLog,
 }
 
-/// The generations, ports, port bindings and TLS clients that this worker has served, for periodic maintenance.
+/// The config generations, ports, port bindings and TLS clients that this worker has served, for periodic maintenance.
 #[derive(Default)]
 pub(crate) struct SweepLists {
     generations: SweepList<u64>,
@@ -211,7 +211,7 @@ impl Worker {
     }
 
     /// Creates the worker-local state of a port, and registers it for maintenance, so that an unused port does not keep
-    /// an old generation alive.
+    /// an old config generation alive.
     pub(crate) fn port(&self, listener: Arc<ListenerState>) -> Rc<LocalPort> {
         let port = Rc::new(LocalPort::new(listener, Rc::clone(&self.sweep_lists.bindings)));
         self.sweep_lists.ports.push(Rc::downgrade(&port));
@@ -230,7 +230,7 @@ impl Worker {
         local
     }
 
-    /// Returns this worker's instance of a filter. Generations that have the filter in common share it.
+    /// Returns this worker's instance of a filter. Config generations that have the filter in common share it.
     fn filter(&self, app: &Arc<str>, filter: &Arc<Filter>) -> Rc<LocalFilter> {
         let mut filters = self.filters.borrow_mut();
         filters.retain(|existing| existing.strong_count() > 0);
@@ -243,7 +243,7 @@ impl Worker {
         })
     }
 
-    /// Returns this worker's instances of the filters of a generation.
+    /// Returns this worker's instances of the filters of a config generation.
     pub(crate) fn filters(&self, generation: &Generation) -> Vec<Rc<LocalFilter>> {
         let filters = generation.filters.iter();
         filters.map(|filter| self.filter(&generation.config.app, filter)).collect()
@@ -283,7 +283,7 @@ impl Worker {
         self.apps.sweep(self).await;
     }
 
-    /// Removes the generation if it is no longer used. Returns whether it is still in use.
+    /// Removes the config generation if it is no longer used. Returns whether it is still in use.
     fn sweep_generation(&self, uid: u64) -> bool {
         let mut generations = self.generations.borrow_mut();
         let is_used = generations.get(&uid).is_some_and(|local| local.strong_count() > 0);

@@ -49,8 +49,8 @@ struct ChallengePorts {
 }
 
 impl ChallengeResponder {
-    /// Installs the challenge responses for the fleet's ACME orders, and opens their ports. This runs before any other
-    /// change is applied, because the CA may connect as soon as the node reports its applied index.
+    /// Installs the challenge responses for the cluster's ACME orders, and opens their ports. This runs before any
+    /// other change is applied, because the CA may connect as soon as the node reports its applied index.
     pub(super) async fn update(
         &mut self,
         fleet: &Fleet,

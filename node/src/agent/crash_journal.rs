@@ -38,7 +38,7 @@ const FILE_NAME: &str = "trials";
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 /// Prefix of the crash journal line that holds the kernel's boot id. Older versions skip this line.
 const BOOT_PREFIX: &str = "boot ";
-/// Backoff before a generation is retried after its second crash; doubles with each further crash.
+/// Backoff before a config generation is retried after its second crash; doubles with each further crash.
 const BACKOFF_MIN: Duration = Duration::from_secs(10);
 const BACKOFF_MAX: Duration = Duration::from_secs(300);
 
@@ -47,7 +47,7 @@ struct Activation {
     state: ActivationState,
     /// Number of times that the node crashed while the generation was activating.
     crashes: u32,
-    /// Whether the host rebooted during the generation's last activation, which was not counted as a crash.
+    /// Whether the host rebooted during the config generation's last activation, which was not counted as a crash.
     host_rebooted: bool,
 }
 
@@ -64,8 +64,8 @@ pub(crate) struct CrashJournal {
     /// The open journal file; `None` if nothing is persisted, for example in tests or if the file cannot be written.
     writer: Option<JournalWriter>,
     activations: BTreeMap<GenerationKey, Activation>,
-    /// Generations that had crashed the node when the crash journal was read at start-up. The list cannot grow while
-    /// this process runs.
+    /// Config generations that had crashed the node when the crash journal was read at start-up. The list cannot grow
+    /// while this process runs.
     crashed: Vec<GenerationKey>,
 }
 
@@ -76,20 +76,21 @@ struct JournalWriter {
     syncing: JoinSet<()>,
 }
 
-/// One line of the crash journal, which records an event in the activation of a generation.
+/// One line of the crash journal, which records an event in the activation of a config generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum JournalRecord {
-    /// `activating`: the node is about to prepare the generation.
+    /// `activating`: the node is about to prepare the config generation.
     Activating,
-    /// The crash journal record `survived`: the generation served for `rollout.min_healthy` without crashing the node.
+    /// The crash journal record `survived`: the config generation served for `rollout.min_healthy` without crashing the
+    /// node.
     Survived,
-    /// `stopped`: the node shut down cleanly while the generation was activating.
+    /// `stopped`: the node shut down cleanly while the config generation was activating.
     Stopped,
-    /// The crash journal record `crashed n`: how many times the generation had crashed the node when the journal was
-    /// last compacted.
+    /// The crash journal record `crashed n`: how many times the config generation had crashed the node when the journal
+    /// was last compacted.
     Crashed(u32),
-    /// The crash journal record `spared`: the host rebooted while the generation was activating, which does not count
-    /// as a crash.
+    /// The crash journal record `spared`: the host rebooted while the config generation was activating, which does not
+    /// count as a crash.
     Rebooted,
 }
 
@@ -171,7 +172,7 @@ impl CrashJournal {
         self.activations.values().any(|activation| activation.state == ActivationState::Activating)
     }
 
-    /// Returns the generations that crashed the node and have not been retried since, each with its crash count.
+    /// Returns the config generations that crashed the node and have not been retried since, each with its crash count.
     pub(crate) fn crashed_generations(&self) -> impl Iterator<Item = (&GenerationKey, u32)> {
         let has_crashed =
             |activation: &Activation| activation.crashes > 0 && activation.state == ActivationState::Untried;
@@ -181,7 +182,8 @@ impl CrashJournal {
             .map(|(key, activation)| (key, activation.crashes))
     }
 
-    /// Removes the crash journal entries for generations of the given apps that are no longer assigned to this node.
+    /// Removes the crash journal entries for config generations of the given apps that are no longer assigned to this
+    /// node.
     pub(crate) fn retain_assigned(
         &mut self,
         apps: &BTreeSet<AppName>,
@@ -204,7 +206,8 @@ impl CrashJournal {
     }
 }
 
-/// Writes a `stopped` record for each activating generation, because the node, or at least its agent, is stopping cleanly.
+/// Writes a `stopped` record for each activating config generation, because the node, or at least its agent, is
+/// stopping cleanly.
 impl Drop for CrashJournal {
     fn drop(&mut self) {
         if std::thread::panicking() {

@@ -33,7 +33,7 @@ impl ServingState {
         self.running.borrow().applied > 0
     }
 
-    /// Publishes the fleet state that the local Raft replica has applied as this node's desired state.
+    /// Publishes the cluster state that the local Raft replica has applied as this node's desired state.
     pub(crate) async fn publish_applied(self, replica: Arc<Replica>) -> anyhow::Result<()> {
         let mut fleet = replica.fleet.clone();
         loop {
@@ -53,7 +53,7 @@ impl ServingState {
     }
 }
 
-/// Whether the fleet state applied from the Raft log is recent enough to replace the last known good state that the
+/// Whether the cluster state applied from the Raft log is recent enough to replace the last known good state that the
 /// node is serving. Performs no I/O.
 fn supersedes(served: &LastKnownGood, identity: &Identity, applied: &Fleet) -> bool {
     // The log is replayed entry by entry. After a change of node id, its indexes may belong to a different history, so

@@ -24,11 +24,11 @@ pub(crate) enum Action {
     Prepare {
         key: GenerationKey,
     },
-    /// Shifts all of the app's traffic to this generation.
+    /// Shifts all of the app's traffic to this config generation.
     Serve {
         key: GenerationKey,
     },
-    /// Sends `percent` of the app's clients to this generation and the others to the generation `rest`.
+    /// Sends `percent` of the app's clients to this config generation and the others to the generation `rest`.
     Share {
         key: GenerationKey,
         percent: u8,
@@ -37,7 +37,7 @@ pub(crate) enum Action {
     Drain {
         key: GenerationKey,
     },
-    /// Removes a generation. Its remaining sessions are force-closed after `cut_after`; `None` means never.
+    /// Removes a config generation. Its remaining sessions are force-closed after `cut_after`; `None` means never.
     Remove {
         key: GenerationKey,
         cut_after: Option<Duration>,
@@ -56,13 +56,13 @@ impl Action {
     }
 }
 
-/// Returns the key of a running generation; `None` if its app name is not valid in a fleet, so the agent does not
-/// manage it.
+/// Returns the key of a running config generation; `None` if its app name is not valid in a cluster, so the agent does
+/// not manage it.
 pub(crate) fn key(status: &GenerationStatus) -> Option<GenerationKey> {
     Some((AppName::parse(&status.app).ok()?, GenerationId(status.generation)))
 }
 
-/// Phase of a generation on the proxy, and its share of the app's clients in percent.
+/// Phase of a config generation on the proxy, and its share of the app's clients in percent.
 pub(crate) type GenerationPhase = (Phase, u8);
 
 pub(crate) fn running(status: &[GenerationStatus]) -> BTreeMap<GenerationKey, GenerationPhase> {
@@ -155,10 +155,10 @@ fn should_run(desired: Desired) -> bool {
     }
 }
 
-/// The agent's own inputs to a generation report, in addition to the proxy's status.
+/// The agent's own inputs to its report on a config generation, in addition to the proxy's status.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ReportInputs<'a> {
-    /// Why the proxy rejected the generation; `None` if it did not.
+    /// Why the proxy rejected the config generation; `None` if it did not.
     pub(crate) rejected: Option<&'a str>,
     pub(crate) compiled: Option<CompiledDigests>,
     pub(crate) probes: Vec<ProbeReport>,
@@ -169,7 +169,7 @@ pub(crate) struct ReportInputs<'a> {
 /// The digests of a generation's spec and of the proxy configuration that was compiled from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CompiledDigests {
-    /// Digest of the spec.
+    /// Digest of the app spec that was compiled.
     pub(crate) spec: [u8; 32],
     /// Digest of a generation's compiled configuration. The proxy reports the same digest as long as it serves that
     /// configuration unchanged.
@@ -227,7 +227,7 @@ pub(crate) fn report(
     GenerationReport { warnings, in_use: status.pins, targets, probes, ..empty(readiness, &detail) }
 }
 
-/// Describes the probes that keep a generation from being ready or, once it serves, those that are failing.
+/// Describes the probes that keep a config generation from being ready or, once it serves, those that are failing.
 fn describe_blocking_probes(probes: &[ProbeReport], phase: Phase) -> String {
     let is_blocking = |probe: &&ProbeReport| match (probe.kind, probe.state) {
         (_, ProbeState::Passing) => false,
@@ -333,7 +333,7 @@ fn target_report(target: &TargetStatus) -> TargetReport {
     }
 }
 
-/// How long the sessions of a generation may continue after its app is removed from the node.
+/// How long the sessions of a config generation may continue after its app is removed from the node.
 pub(crate) fn drain_timeout(fleet: &Fleet, key: &GenerationKey) -> Duration {
     fleet.generations.get(key).map_or(Duration::ZERO, |generation| generation.spec.rollout.drain)
 }

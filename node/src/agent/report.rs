@@ -130,9 +130,9 @@ impl AckedReport {
 struct RolloutComparisons {
     fleet: Arc<Fleet>,
     pairs: BTreeMap<AppName, [GenerationKey; 2]>,
-    /// When this process first observed each generation that serves or should serve.
+    /// When this process first observed each config generation that serves or should serve.
     first_seen: BTreeMap<GenerationKey, Instant>,
-    /// Each new generation's traffic share on this node, and the app's load before it received that share.
+    /// Each new config generation's traffic share on this node, and the app's load before it received that share.
     baselines: BTreeMap<GenerationKey, (u8, Baseline)>,
 }
 
@@ -165,8 +165,8 @@ impl RolloutComparisons {
         }
     }
 
-    /// Updates and returns each app's baseline: its load on this node before its new generation received its current
-    /// share of the traffic.
+    /// Updates and returns each app's baseline: its load on this node before its new config generation received its
+    /// current share of the traffic.
     fn update_baselines(
         &mut self,
         me: NodeId,

@@ -14,7 +14,7 @@ use flotilla_spec::AppName;
 pub(super) struct SharedPorts(BTreeMap<u16, AppName>);
 
 impl SharedPorts {
-    /// Finds the shared ports in `assigned`, which has the app and the ports of every generation.
+    /// Finds the shared ports in `assigned`, which has the app and the ports of every config generation.
     pub(super) fn new<'a>(assigned: impl IntoIterator<Item = (&'a AppName, &'a [u16])>) -> Self {
         let mut apps = BTreeMap::<u16, BTreeSet<&AppName>>::new();
         for (app, ports) in assigned {

@@ -12,38 +12,39 @@ use tokio::time::Instant;
 
 use super::{GenerationKey, plan::CompiledDigests};
 
-/// One record for each generation that is running on or assigned to this node.
+/// One record for each config generation that is running on or assigned to this node.
 #[derive(Default)]
 pub(super) struct GenerationRecords(BTreeMap<GenerationKey, GenerationRecord>);
 
-/// The agent's state for one generation.
+/// The agent's state for one config generation.
 #[derive(Default)]
 pub(super) struct GenerationRecord {
     pub(super) runtime: RuntimeInfo,
-    /// Why the generation was rejected; `None` if nothing has failed.
+    /// Why the config generation was rejected; `None` if nothing has failed.
     pub(super) rejection: Option<GenerationRejection>,
     /// Why this version of the app cannot be prepared until a certificate arrives; `None` if it needs none.
     pub(super) waiting: Option<String>,
 }
 
-/// State that the agent keeps only while a generation is running on this node.
+/// State that the agent keeps only while a config generation is running on this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct RuntimeInfo {
     /// Digests of the generation's spec and of its compiled configuration.
     pub(super) compiled: Option<CompiledDigests>,
-    /// When the generation will have served long enough without a crash to be considered stable; `None` if it is not in
-    /// that observation period.
+    /// When the config generation will have served long enough without a crash to be considered stable; `None` if it is
+    /// not in that observation period.
     pub(super) bake_end: Option<Instant>,
     /// Number of times that the agent found the proxy serving something else than the app's spec, and corrected it.
     pub(super) repairs: u64,
 }
 
-/// Why a generation cannot run on this node.
+/// Why a config generation cannot run on this node.
 pub(super) struct GenerationRejection {
     pub(super) reason: String,
-    /// Whether periodic retries skip the generation, because it crashed the node or compiling it panicked or timed out.
+    /// Whether periodic retries skip the config generation, because it crashed the node or compiling it panicked or
+    /// timed out.
     pub(super) is_permanent: bool,
-    /// Log index of the rejected assignment. If the assignment changes, the generation is retried immediately.
+    /// Log index of the rejected assignment. If the assignment changes, the config generation is retried immediately.
     pub(super) index: u64,
     /// Ports that are in use by other processes.
     pub(super) taken_ports: Vec<u16>,
@@ -72,7 +73,7 @@ impl GenerationRecords {
         self.0.get(key)
     }
 
-    /// Returns the record of a generation, creating it if necessary.
+    /// Returns the record of a config generation, creating it if necessary.
     pub(super) fn get_or_default(&mut self, key: GenerationKey) -> &mut GenerationRecord {
         self.0.entry(key).or_default()
     }
@@ -85,7 +86,7 @@ impl GenerationRecords {
         self.0.iter_mut()
     }
 
-    /// Returns the earliest time at which a new generation's crash observation period ends.
+    /// Returns the earliest time at which a new config generation's crash observation period ends.
     pub(super) fn next_bake_end(&self) -> Option<Instant> {
         self.0.values().filter_map(|record| record.runtime.bake_end).min()
     }

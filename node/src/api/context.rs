@@ -112,7 +112,7 @@ impl NodeContext {
         self.membership.was_member.load(Ordering::Relaxed)
     }
 
-    /// The newest fleet state on this node. While the log is being replayed, that is the last known good state.
+    /// The newest cluster state on this node. While the log is being replayed, that is the last known good state.
     pub(crate) fn fleet(&self) -> Option<Arc<Fleet>> {
         let applied = self.membership.replica.borrow().as_ref().map(|replica| replica.fleet());
         let served = self.serving.borrow().as_ref().map(|serving| serving.desired.borrow().fleet.clone());
@@ -127,7 +127,7 @@ impl NodeContext {
         }
     }
 
-    /// Returns the applied fleet state if the node has rejoined the cluster under a new id but still serves the state
+    /// Returns the applied cluster state if the node has rejoined the cluster under a new id but still serves the state
     /// from its former id, whose Raft log may have diverged.
     pub(crate) fn fleet_after_rejoin(&self) -> Option<Arc<Fleet>> {
         let replica = self.membership.replica.borrow().clone()?;
@@ -151,7 +151,7 @@ impl NodeContext {
         }
     }
 
-    /// The counters of the running generations that have had requests.
+    /// The counters of the running config generations that have had requests.
     pub(crate) fn generation_stats(&self) -> StatsByGeneration {
         let Some(serving) = self.serving.borrow().clone() else { return StatsByGeneration::new() };
         let running = serving.running.borrow().clone();
@@ -163,7 +163,8 @@ impl NodeContext {
         generations.filter_map(stats).collect()
     }
 
-    /// Waits until the agent has applied the fleet state that this node, or the process that it replaces, served last.
+    /// Waits until the agent has applied the cluster state that this node, or the process that it replaces, served
+    /// last.
     pub(crate) async fn wait_until_caught_up(&self) -> anyhow::Result<()> {
         if !self.was_member() {
             return Ok(());

@@ -24,7 +24,7 @@ const WEIGHT_MAX: u32 = 256;
 /// The desired services and endpoints for all external load balancers.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Services {
-    /// Log index of the fleet state that the services were computed from; 0 before the first computation.
+    /// Log index of the cluster state that the services were computed from; 0 before the first computation.
     pub(crate) index: u64,
     /// The load balancer services, sorted by name.
     pub(crate) services: Vec<Service>,

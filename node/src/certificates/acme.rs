@@ -35,7 +35,7 @@ impl AcmeClient {
         Self { replica, config, routes_to, account: Mutex::default() }
     }
 
-    /// Reads a fleet secret or a local file, depending on the form of `name`.
+    /// Reads a secret stored in the cluster or a local file, depending on the form of `name`.
     fn read_secret_or_file(&self, fleet: &Fleet, name: &str) -> Result<Vec<u8>, Failure> {
         if let Some(secret) = name.strip_prefix(security::PREFIX) {
             let sealed = fleet.trust.as_ref().and_then(|trust| trust.secrets.get(secret));

@@ -23,7 +23,8 @@ const HEALTH_CHECK_DELAY: Duration = Duration::from_secs(5);
 /// since the CA may not connect through them.
 pub(super) const BALANCER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A `listen` entry on a challenge port, belonging to a generation that is waiting on one node for an ACME certificate.
+/// A `listen` entry on a challenge port, belonging to a config generation that is waiting on one node for an ACME
+/// certificate.
 pub(crate) struct WaitingListener<'a> {
     pub(crate) app: &'a AppName,
     pub(crate) generation: GenerationId,

@@ -86,7 +86,7 @@ pub(crate) fn first_missing(fleet: &Fleet, spec: &AppSpec) -> Option<(String, Or
     })
 }
 
-/// Returns the host whose missing certificate keeps a generation from being prepared on a node.
+/// Returns the host whose missing certificate keeps a config generation from being prepared on a node.
 pub(crate) fn blocking_host(
     fleet: &Fleet,
     node: NodeId,
@@ -142,7 +142,7 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// Adds the app defined in the TOML `text` to the fleet.
+    /// Adds the app defined in the TOML `text` to the cluster.
     pub(in crate::certificates) fn add_app(fleet: &mut Fleet, text: &str) {
         let spec = Arc::new(parse(text, Format::Toml).unwrap().remove(0));
         let app = App {
@@ -158,7 +158,7 @@ pub(super) mod tests {
         fleet.apps.insert(spec.name.clone(), Arc::new(app));
     }
 
-    /// A fleet with one app that orders certificates for these hosts.
+    /// A cluster state with one app that orders certificates for these hosts.
     pub(in crate::certificates) fn fleet(hosts: &[&str]) -> Fleet {
         let mut fleet = Fleet::default();
         let text = format!(

@@ -27,7 +27,7 @@ const BATCH_SIZE: usize = 256;
 /// Maximum length of a common name (RFC 5280 appendix A). Clients match the subject alternative name anyway.
 const COMMON_NAME_BYTES_MAX: usize = 64;
 
-/// Signs certificates and stores them in the fleet. The first call creates the CA.
+/// Signs certificates and stores them in the cluster. The first call creates the CA.
 pub(super) async fn sign(replica: &Replica, jobs: &[SigningJob]) -> anyhow::Result<()> {
     if replica.fleet().root.is_none() {
         propose(replica, CertificateChange::Found(create_root(&replica.credentials, &replica.fleet())?))

@@ -96,7 +96,7 @@ struct Manager {
     term: u64,
     client: Arc<AcmeClient>,
     tasks: JoinSet<TaskResult>,
-    /// Start time of each running task.
+    /// When each running certificate task was started.
     running: BTreeMap<TaskKey, Instant>,
     /// How many more certificate tasks may start in the current planning pass.
     free_slots: usize,

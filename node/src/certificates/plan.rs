@@ -41,7 +41,8 @@ pub(super) struct CertificateValidity {
     pub(super) early_renewals: usize,
 }
 
-/// The current time on both clocks: the fleet clock for backoffs, and the wall clock for certificate validity.
+/// The current time on both clocks: the monotonic cluster clock for backoffs, and the wall clock for certificate
+/// validity.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ClockReadings {
     pub(super) fleet: Timestamp,
@@ -214,7 +215,7 @@ impl CertificateValidity {
     }
 }
 
-/// Whether a certificate is due for renewal. `since` is when it was stored, on the fleet clock.
+/// Whether a certificate is due for renewal. `since` is when it was stored, on the monotonic cluster clock.
 fn is_due(
     host: &str,
     origin: Origin,

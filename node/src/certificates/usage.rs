@@ -14,10 +14,10 @@ use serde_json::Value;
 use super::desired;
 use crate::security::{PREFIX, app_certificates};
 
-/// The fleet's certificates at one point in time, indexed for selection as on the nodes.
+/// The cluster's certificates at one point in time, indexed for selection as on the nodes.
 pub(super) struct Catalog<'a> {
     fleet: &'a Fleet,
-    /// The fleet's certificates without their private keys, indexed for selection by host.
+    /// The cluster's certificates without their private keys, indexed for selection by host.
     pub(super) store: Store,
     /// The current time, in seconds since the Unix epoch.
     now: i64,
@@ -27,9 +27,9 @@ pub(super) struct Catalog<'a> {
 pub(super) struct HostSelection<'a> {
     pub(super) app: &'a str,
     pub(super) host: String,
-    /// The issuer that the app requests; [`Origin::Imported`] if the fleet does not issue the certificate.
+    /// The issuer that the app requests; [`Origin::Imported`] if the cluster does not issue the certificate.
     origin: Origin,
-    /// The fleet's certificates that cover the host, best match first.
+    /// The cluster's certificates that cover the host, best match first.
     pub(super) ranked: Ranked,
     /// Whether the listener has certificates from files or secrets too, which only the nodes read.
     has_files: bool,

@@ -16,7 +16,7 @@ use imbl::OrdMap;
 
 use crate::raft::disk::DiskStatus;
 
-/// A node's reports on all generations that it runs or was assigned. Clones share their contents.
+/// A node's reports on all config generations that it runs or was assigned. Clones share their contents.
 pub(crate) type Generations = OrdMap<(AppName, GenerationId), Arc<GenerationReport>>;
 
 /// Everything that the leader has received from the nodes and observed of the external load balancers.
@@ -48,11 +48,11 @@ pub(crate) struct BakeWindow {
     /// Number of requests for the app, across both generations, on the node whose rollout step is being observed.
     pub(crate) node_requests: u64,
     pub(crate) baseline: Baseline,
-    /// Whether traffic has also stopped on the nodes that serve only the old generation.
+    /// Whether traffic has also stopped on the nodes that serve only the old config generation.
     pub(crate) others_silent: bool,
 }
 
-/// Load of an app on a node, per minute, before the new generation got its current traffic share there.
+/// Load of an app on a node, per minute, before the new config generation got its current traffic share there.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Baseline {
     pub(crate) requests: u64,
@@ -139,11 +139,11 @@ pub(crate) struct AppLoad {
     pub(crate) requests_per_second: u64,
 }
 
-/// A node's report on one generation.
+/// A node's report on one config generation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct GenerationReport {
     pub(crate) readiness: Readiness,
-    /// Percentage of the app's clients on the node that the generation serves; 0 unless it is `Serving`.
+    /// Percentage of the app's clients on the node that the config generation serves; 0 unless it is `Serving`.
     pub(crate) percent: u8,
     /// Why the generation is not ready or was rejected; empty if it is healthy. A generation that is `Serving` with a
     /// non-empty detail takes traffic but is unhealthy.
@@ -154,7 +154,7 @@ pub(crate) struct GenerationReport {
     /// Number of sessions and requests that still use the generation.
     pub(crate) in_use: u64,
     pub(crate) targets: Vec<TargetReport>,
-    /// Ports that another process on the node has bound, which caused the generation to be rejected.
+    /// Ports that another process on the node has bound, which caused the config generation to be rejected.
     pub(crate) taken_ports: Vec<u16>,
     /// Results of the probes that are currently running, in spec order.
     pub(crate) probes: Vec<ProbeReport>,
@@ -166,7 +166,7 @@ pub(crate) struct GenerationReport {
 pub(crate) enum Readiness {
     Preparing,
     Ready,
-    /// The generation takes the app's new sessions and requests on the node.
+    /// The config generation takes the app's new sessions and requests on the node.
     Serving,
     Draining,
     Removed,
@@ -277,7 +277,7 @@ pub(crate) fn drain_status(
 }
 
 impl GenerationReport {
-    /// Whether the generation has targets, none of which is available from its node.
+    /// Whether the config generation has targets, none of which is available from its node.
     pub(crate) fn has_no_target(&self) -> bool {
         !self.targets.is_empty() && self.targets.iter().all(|target| target.available == 0)
     }

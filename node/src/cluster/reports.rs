@@ -50,7 +50,7 @@ pub(crate) struct Report {
     pub(crate) generations: GenerationReports,
 }
 
-/// The state of a node's generations in a report, either in full or as a delta.
+/// The state of a node's config generations in a report, either in full or as a delta.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum GenerationReports {
     /// Nothing has changed since the previous report.
@@ -96,7 +96,7 @@ struct ReceivedReport {
     at: Instant,
     /// Since when the node has been reporting to the leader without a gap long enough for it to count as down.
     live_since: Instant,
-    /// The last report received from a node. The state of the node's generations is stored separately, in
+    /// The last report received from a node. The state of the node's config generations is stored separately, in
     /// `generations`.
     report: Report,
     generations: Generations,
@@ -161,7 +161,7 @@ impl Reports {
         std::mem::take(&mut self.events.lock().unwrap_or_else(PoisonError::into_inner).pending)
     }
 
-    /// The last report of a node, with its age but without its generations.
+    /// The last report of a node, with its age but without its config generations.
     pub(crate) fn last_report(&self, node: NodeId) -> Option<(Duration, Report)> {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
         let received = latest.get(&node)?;
@@ -178,7 +178,7 @@ impl Reports {
         Some((received.at.elapsed(), report))
     }
 
-    /// Last report of a node about one generation.
+    /// Last report of a node about one config generation.
     pub(crate) fn generation(&self, node: NodeId, key: &(AppName, GenerationId)) -> Option<GenerationReport> {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
         latest.get(&node)?.generations.get(key).map(|reported| GenerationReport::clone(reported))
@@ -241,7 +241,7 @@ impl Reports {
     }
 }
 
-/// Returns a node's generations after applying `update`; `None` if it is based on a report that is unknown here.
+/// Returns a node's config generations after applying `update`; `None` if it is based on a report that is unknown here.
 fn apply_update(previous: Option<&ReceivedReport>, update: GenerationReports) -> Option<Generations> {
     match update {
         GenerationReports::Full(generations) => Some(generations),

@@ -8,15 +8,15 @@ use flotilla_spec::Listen;
 /// What a node must do to apply an app change. `flotilla app plan` explains the codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ChangeClass {
-    /// The node did not run the app before.
+    /// The change adds the app to a node that did not run it before.
     New,
-    /// The node stops running the app.
+    /// The change removes the app from the node.
     Leave,
     /// The node applies the app change by replacing the configuration in place; its listening ports stay open.
     InPlace,
     /// The node applies the app change by setting options on sockets that are already open.
     Socket,
-    /// The node listens on a different address.
+    /// The change makes the app listen on a different address on the node.
     Address,
     OpenPorts,
     ClosePorts,
@@ -46,7 +46,7 @@ pub(crate) struct NodeChange {
     pub(crate) ports: BTreeSet<PortId>,
 }
 
-/// Compares the fleet before and after an app change, and returns the effect on each node.
+/// Compares the cluster state before and after an app change, and returns the effect on each node.
 pub(crate) fn node_changes(before: &Fleet, after: &Fleet, changed: &AppChanged) -> Vec<NodeChange> {
     let ports =
         |fleet: &Fleet, node: &NodeId, generation: Option<GenerationId>| -> Option<BTreeSet<PortId>> {

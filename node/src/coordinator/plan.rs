@@ -65,7 +65,7 @@ pub(crate) fn plan(fleet: &Fleet, observed: &ObservedState, now: Timestamp) -> P
 }
 
 /// Produces the same plan as `plan` from a subset of the apps. `names` must include every app that was `active` in the
-/// previous plan, and every app whose fleet state or observed state has changed since.
+/// previous plan, and every app whose cluster state or observed state has changed since.
 pub(crate) fn plan_apps(
     fleet: &Fleet,
     observed: &ObservedState,
@@ -184,7 +184,7 @@ fn collect_assignments<'a>(
     }
 }
 
-/// The assignment of one generation to one node.
+/// The assignment of one config generation to one node.
 struct DesiredState<'a> {
     node: NodeId,
     generation: GenerationId,
@@ -226,7 +226,8 @@ impl<'a> AppView<'a> {
         }
     }
 
-    /// Returns a node's report on a generation; `None` if the node is not live or does not report that generation.
+    /// Returns a node's report on a config generation; `None` if the node is not live or does not report that
+    /// generation.
     fn report(&self, node: NodeId, generation: GenerationId) -> Option<&'a GenerationReport> {
         self.observed.live(node)?.generations.get(&(self.name.clone(), generation)).map(AsRef::as_ref)
     }

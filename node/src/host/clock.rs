@@ -26,12 +26,12 @@ pub(crate) fn needs_correction(current: WallClockOffset, actual: WallClockOffset
     u128::from(current.0.abs_diff(actual.0)) > WALL_CLOCK_TOLERANCE.as_millis()
 }
 
-/// This node's view of the fleet-wide monotonic clock: the newest timestamp of an applied log entry, plus the time
+/// This node's view of the cluster-wide monotonic clock: the newest timestamp of an applied log entry, plus the time
 /// elapsed since then on the local monotonic clock. A new leader therefore continues from the previous leader's time,
 /// to within the replication delay of one entry. The clock starts at the first leader's wall-clock time, because older
 /// versions stamp entries with that: in a mixed-version cluster nothing jumps as long as the machines' clocks agree. It
 /// falls behind wall-clock time only while no node is running, so drain and rollout timers do not advance while the
-/// whole fleet is down. [`WallClockOffset`] converts it to wall-clock time for display.
+/// whole cluster is down. [`WallClockOffset`] converts it to wall-clock time for display.
 pub(crate) struct FleetClock {
     anchor: Mutex<Option<Anchor>>,
     wall: Box<dyn Fn() -> Timestamp + Send + Sync>,
@@ -65,13 +65,13 @@ impl FleetClock {
         }
     }
 
-    /// Returns the fleet time, or the wall-clock time until a state has been applied.
+    /// Returns the monotonic cluster time, or the wall-clock time until a state has been applied.
     pub(crate) fn now(&self) -> Timestamp {
         let anchor = *self.anchor.lock().unwrap_or_else(PoisonError::into_inner);
         anchor.map_or_else(&self.wall, Anchor::now)
     }
 
-    /// Returns the offset that converts fleet time to wall-clock time.
+    /// Returns the offset that converts monotonic cluster time to wall-clock time.
     pub(crate) fn day_offset(&self) -> WallClockOffset {
         WallClockOffset::between(self.now(), (self.wall)())
     }

@@ -35,7 +35,7 @@ fn sockets() -> MutexGuard<'static, Sockets> {
 pub(crate) struct SocketGuard(SocketAddr);
 
 impl SocketGuard {
-    /// Holds the port open while `serving` runs.
+    /// Keeps this guard, and so its listening socket, alive until `serving` completes.
     pub(crate) async fn hold_during<T>(self, serving: impl Future<Output = T>) -> T {
         serving.await
     }

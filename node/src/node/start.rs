@@ -39,7 +39,7 @@ const NEW_STORE_BYTES: u64 = 4 << 20;
 struct LocalState {
     /// The node's cluster identity; `None` if the node has no Raft store.
     identity: Option<Identity>,
-    /// A rejoin that has started but not finished.
+    /// The node's attempt to rejoin a cluster under a new id, if one was started and has not finished.
     rejoin: Option<Rejoin>,
     /// The last known good state; `None` if there is none for the node's cluster.
     last_known_good: Option<LastKnownGood>,

@@ -51,7 +51,7 @@ pub(crate) const TAKE_OVER_FLAG: &str = "--take-over";
 
 /// How long the new process may take to confirm that it can take over.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the new process may take to prepare the generations that this one serves.
+/// How long the new process may take to prepare the config generations that this one serves.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How much longer the old process of a binary upgrade waits than the new process's own timeout for preparing the apps,
 /// so that the new process can report why it timed out.

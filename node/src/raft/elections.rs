@@ -166,7 +166,7 @@ impl Replica {
         v1::CanvassReply { would_vote, leads: self.leads_with_quorum() }
     }
 
-    /// Whether `node` has left the fleet. Such a node must not disrupt the remaining ones by starting elections.
+    /// Whether `node` has left the cluster. Such a node must not disrupt the remaining ones by starting elections.
     pub(crate) fn has_left(&self, node: NodeId) -> bool {
         self.fleet().members.get(&node).is_some_and(|member| member.availability == Availability::Left)
     }

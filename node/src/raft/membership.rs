@@ -33,7 +33,7 @@ pub(crate) enum MembershipChange {
         address: String,
     },
     SetVoters(BTreeSet<NodeId>),
-    /// Marks a drained non-voter as having left the fleet. The entry is still replicated to that node.
+    /// Marks a drained non-voter as having left the cluster. The entry is still replicated to that node.
     MarkLeft(NodeId),
     /// Stops replicating to a node that has left and no longer reports.
     RemoveLearner(NodeId),
@@ -79,7 +79,7 @@ pub(crate) struct RaftMembership {
     pub(crate) leader: NodeId,
     pub(crate) voters: BTreeSet<NodeId>,
     pub(crate) learners: BTreeSet<NodeId>,
-    /// Learners that have left the fleet and no longer report.
+    /// Learners that have left the cluster and no longer report.
     pub(crate) departed: BTreeSet<NodeId>,
     /// Whether a voter change is unfinished, so that Raft is in a joint configuration.
     pub(crate) joint: bool,

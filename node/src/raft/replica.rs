@@ -81,7 +81,7 @@ pub(crate) struct Replica {
 
 impl Replica {
     /// Starts Raft on an open store. The node cannot become the leader before `elections::run` requests votes. The
-    /// stored fleet state is published before this returns, so the node can serve it even without a leader.
+    /// stored cluster state is published before this returns, so the node can serve it even without a leader.
     pub(crate) async fn start(
         opened: OpenedStore,
         connector: Connector,
@@ -202,14 +202,14 @@ impl Replica {
         self.fleet.borrow().clone()
     }
 
-    /// The current time on the fleet's clock, with which every duration is measured.
+    /// The current time on the cluster's clock, with which every duration is measured.
     pub(crate) fn now(&self) -> Timestamp {
         self.clock.advance_to(self.fleet.borrow().time);
         self.clock.now()
     }
 
-    /// Reads the wall clock and the fleet's monotonic clock, by which certificates and invitations to join the cluster
-    /// expire.
+    /// Reads the wall clock and the cluster's monotonic clock, by which certificates and invitations to join the
+    /// cluster expire.
     pub(crate) fn clocks(&self) -> Clocks {
         Clocks { wall: clock::now(), fleet: self.now() }
     }

@@ -9,12 +9,12 @@ use flotilla_spec::{AppName, AppSpec, Listen};
 /// the host name. The suffix is not allowed in names of imported certificates.
 pub(crate) const INTERNAL_SUFFIX: &str = "~internal";
 
-/// The host of a certificate that the fleet stores under this name.
+/// The host of a certificate that the cluster stores under this name.
 pub(crate) fn host_of_name(name: &str) -> &str {
     name.strip_suffix(INTERNAL_SUFFIX).unwrap_or(name)
 }
 
-/// Returns the issuer of a listener's certificates, or `None` if the fleet does not issue them.
+/// Returns the issuer of a listener's certificates, or `None` if the cluster does not issue them.
 pub(crate) fn origin_of(listen: &Listen) -> Option<Origin> {
     let tls = listen.tls.as_ref()?;
     match (tls.acme, tls.internal) {
@@ -34,7 +34,7 @@ pub(crate) fn client_identity(app: &AppName) -> String {
     format!("{app}.app.internal")
 }
 
-/// Returns the groups of hosts for which the fleet obtains an app's certificates: one for each listener, and one for
+/// Returns the groups of hosts for which the cluster obtains an app's certificates: one for each listener, and one for
 /// the client certificate that the app presents to its targets.
 pub(crate) fn host_groups(spec: &AppSpec) -> impl Iterator<Item = (Vec<String>, Origin)> + '_ {
     let listeners = spec
@@ -58,7 +58,7 @@ pub(crate) fn kind_of(origin: Origin) -> Kind {
     }
 }
 
-/// The apps for which the fleet issues the certificate of this name.
+/// The apps for which the cluster issues the certificate of this name.
 pub(crate) fn requested_by<'a>(fleet: &'a Fleet, name: &'a str) -> impl Iterator<Item = &'a AppName> {
     let specs = fleet.apps.values().filter(|app| !app.deleted).flat_map(|app| fleet.specs_in_use(app));
     specs

@@ -24,7 +24,7 @@ struct Stat {
     is_zombie: bool,
 }
 
-/// The processes of one user.
+/// The running processes of one operating system user.
 struct Processes {
     stats: BTreeMap<u32, Stat>,
     /// The start time of the control plane thread of each process inspected so far, by pid; `None` for a process

@@ -120,7 +120,7 @@ pub(crate) fn permission_for(method: Method) -> Permission {
 }
 
 /// The methods that members of a team may call, by required role. Each of these limits its reply or its change to the
-/// caller's team. All other methods affect the whole fleet, and are denied.
+/// caller's team. All other methods affect the whole cluster, and are denied.
 const TEAM_METHODS: [(Role, &[Method]); 2] = [
     (
         Role::Viewer,
@@ -187,7 +187,7 @@ pub(crate) enum DenyReason {
         has: Role,
         needs: Permission,
     },
-    /// The call affects the whole fleet, and the caller is confined to a team.
+    /// The call affects the whole cluster, and the caller is confined to a team.
     ConfinedToTeam,
     Removed,
 }

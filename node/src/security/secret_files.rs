@@ -25,8 +25,8 @@ use crate::host::clock;
 /// name a real file with it.
 pub(crate) const PREFIX: &str = "secret:";
 
-/// The fleet's secrets and certificates in the form in which the data plane reads them. This lives as long as the proxy,
-/// and so outlives the agent and the Raft store.
+/// The cluster's secrets and certificates in the form in which the data plane reads them. This lives as long as the
+/// proxy, and so outlives the agent and the Raft store.
 pub(crate) struct DecryptedSecrets {
     credentials: Arc<Credentials>,
     state: Mutex<DecryptedState>,
@@ -49,7 +49,7 @@ struct Directory {
     sources: BTreeMap<String, Blob>,
 }
 
-/// A private directory in which content is validated before the fleet stores it.
+/// A private directory in which content is validated before the cluster stores it.
 pub(crate) struct StagingDir(MemoryDirectory);
 
 impl DecryptedSecrets {
@@ -63,7 +63,7 @@ impl DecryptedSecrets {
         Self { credentials, state: Mutex::new(state), store: Store::default() }
     }
 
-    /// The fleet's certificates with their keys.
+    /// The cluster's certificates with their keys.
     pub(crate) fn certificates(&self) -> &Store {
         &self.store
     }
@@ -72,8 +72,9 @@ impl DecryptedSecrets {
         self.lock().secrets.files.path().to_owned()
     }
 
-    /// Makes the secrets and certificates of the fleet available to the data plane. The agent calls this before it acts on the
-    /// fleet. A file that cannot be decrypted keeps its previous content and does not affect the others.
+    /// Makes the secrets and certificates of the cluster available to the data plane. The agent calls this before it
+    /// acts on the cluster state. A file that cannot be decrypted keeps its previous content and does not affect the
+    /// others.
     pub(crate) fn update(&self, fleet: &Fleet) {
         let Some(trust) = &fleet.trust else { return };
         let mut state = self.lock();

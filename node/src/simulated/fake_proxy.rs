@@ -22,7 +22,7 @@ pub(crate) struct FakeProxy {
     running: BTreeMap<GenerationKey, GenerationPhase>,
     pins: BTreeMap<GenerationKey, u64>,
     rejected: BTreeSet<GenerationKey>,
-    /// Counters of each generation since the process started.
+    /// Counters of each config generation since the process started.
     pub(crate) stats: BTreeMap<GenerationKey, GenerationStats>,
     /// Whether the targets pass their health checks.
     pub(crate) targets_healthy: bool,
@@ -159,7 +159,7 @@ impl FakeProxy {
     }
 }
 
-/// Builds a node's report for one generation, with defaults for everything but its readiness.
+/// Builds a node's report for one config generation, with defaults for everything but its readiness.
 pub(crate) fn report(fleet: &Fleet, key: &GenerationKey, readiness: Readiness) -> GenerationReport {
     GenerationReport {
         readiness,

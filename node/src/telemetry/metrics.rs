@@ -77,8 +77,8 @@ impl Exporter {
         self.0.samples()
     }
 
-    /// Updates the metrics of the process, the proxy and the fleet that are computed at scrape time, and removes stale
-    /// series that belong to no app. `member` is `None` if the node has no cluster.
+    /// Updates the metrics of the process, the proxy and the cluster that are computed at scrape time, and removes
+    /// stale series that belong to no app. `member` is `None` if the node has no cluster.
     pub(crate) fn refresh(&self, proxy: &Proxy, member: Option<ScrapedMember<'_>>) {
         process::observe(&self.0, proxy);
         let certificates = proxy.certificates();

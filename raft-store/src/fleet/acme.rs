@@ -30,11 +30,11 @@ pub struct Order {
     pub failures: u32,
     /// Why the last attempt failed, including the ACME server's error if there was one; empty if nothing has failed.
     pub problem: String,
-    /// Earliest time for the next attempt, on the fleet's monotonic clock.
+    /// Earliest time for the next attempt, on the cluster's monotonic clock.
     pub not_before: Timestamp,
     /// Whether a renewal was requested even though the current certificate is still valid.
     pub is_asked_for: bool,
-    /// When the first attempt failed, on the fleet's monotonic clock. From then on, apps serve their other hosts
+    /// When the first attempt failed, on the cluster's monotonic clock. From then on, apps serve their other hosts
     /// without waiting for this one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub first_failed_at: Option<Timestamp>,

@@ -70,16 +70,16 @@ pub struct Generation {
     pub state: GenerationState,
 }
 
-/// Lifecycle state of a generation. It only advances, in declaration order.
+/// Lifecycle state of a config generation. It only advances, in declaration order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum GenerationState {
     /// The rollout has not completed. A superseded generation may still serve on the nodes that had shifted traffic to it.
     Staged,
-    /// The app serves this generation.
+    /// The app serves this config generation.
     Serving,
-    /// The generation is being drained from its nodes.
+    /// The config generation is being drained from its nodes.
     Draining,
-    /// The generation is no longer on any node.
+    /// The config generation is no longer on any node.
     Retired,
     /// The rollout failed or was rolled back.
     Failed,
@@ -121,7 +121,7 @@ impl Fleet {
         !app.deleted && wanted.is_ok_and(|wanted| wanted.state == GenerationState::Failed)
     }
 
-    /// The generation currently in effect: the latest one, or the serving one if the last apply failed.
+    /// The config generation currently in effect: the latest one, or the serving one if the last apply failed.
     pub fn current_generation(&self, app: &App) -> GenerationId {
         app.serving
             .filter(|serving| *serving != app.wanted && self.has_failed_apply(app))
@@ -386,7 +386,7 @@ impl Fleet {
         self.generations_of(app).map(|(generation, _)| generation).collect()
     }
 
-    /// Advances a generation's state. It never moves backwards, so a failed generation stays failed.
+    /// Advances a config generation's state. It never moves backwards, so a failed generation stays failed.
     pub(super) fn set_generation_state(
         &mut self,
         app: &AppName,

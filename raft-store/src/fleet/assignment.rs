@@ -20,12 +20,12 @@ use imbl::OrdMap;
 use super::{Fleet, GenerationId, GenerationState, LogPosition, NodeId, Timestamp};
 use crate::Rejection;
 
-/// The desired state of a generation on a node.
+/// The desired state of a config generation on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Desired {
     /// Bind listeners, resolve targets, connect and run health checks, but take no traffic.
     Prepare,
-    /// Take the app's traffic, except for the share of a newer generation that is also serving.
+    /// Take the app's traffic, except for the share of a newer config generation that is also serving.
     Serve,
     /// Accept no new traffic, and let open sessions finish.
     Drain,
@@ -33,13 +33,14 @@ pub enum Desired {
     Remove,
 }
 
-/// The desired state, traffic share and ports of one generation on one node.
+/// The desired state, traffic share and ports of one config generation on one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Assignment {
-    /// The desired state of a generation on a node. It only advances (prepare, serve, drain, remove), unless the
+    /// The desired state of a config generation on a node. It only advances (prepare, serve, drain, remove), unless the
     /// generation is placed on the node again.
     pub desired: Desired,
-    /// The generation's share of the app's traffic on the node once it serves, 1 to 100 percent. It only increases.
+    /// The config generation's share of the app's traffic on the node once it serves, 1 to 100 percent. It only
+    /// increases.
     pub percent: u8,
     /// The actual port of each entry of `spec.listen`, in the same order.
     pub ports: Vec<u16>,
@@ -50,15 +51,15 @@ pub struct Assignment {
     pub since: Timestamp,
 }
 
-/// How an app's new traffic on a node is split between generations.
+/// How an app's new traffic on a node is split between config generations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Traffic {
     pub newest: GenerationId,
-    /// The newest generation's share of the app's traffic on the node, 1 to 100 percent; 100 if no other generation is
-    /// serving.
+    /// The newest config generation's share of the app's traffic on the node, 1 to 100 percent; 100 if no other
+    /// generation is serving.
     pub percent: u8,
-    /// The generation that receives the traffic that the newest one does not; `None` if the newest one receives all of
-    /// it.
+    /// The config generation that receives the traffic that the newest one does not; `None` if the newest one receives
+    /// all of it.
     pub rest: Option<GenerationId>,
 }
 
@@ -94,7 +95,7 @@ pub fn traffic(
 }
 
 impl Fleet {
-    /// The newest generation that takes the app's new traffic on a node.
+    /// The newest config generation that takes the app's new traffic on a node.
     pub fn newest_serving_generation(&self, node: NodeId, app: &AppName) -> Option<GenerationId> {
         self.traffic(node, app).map(|traffic| traffic.newest)
     }
@@ -123,7 +124,7 @@ impl Fleet {
         self.assignments.get(&node)?.get(&(app.clone(), generation))
     }
 
-    /// Nodes that have an assignment for the generation.
+    /// Nodes that have an assignment for the config generation.
     pub fn nodes_of(&self, app: &AppName, generation: GenerationId) -> impl Iterator<Item = NodeId> {
         let key = (app.clone(), generation);
         self.assignments
@@ -168,7 +169,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Deletes an assignment after the node has removed the generation.
+    /// Deletes an assignment after the node has removed the config generation.
     pub(super) fn remove_assignment(
         &mut self,
         at: LogPosition,
@@ -224,7 +225,7 @@ impl Fleet {
         Ok(self.newest_rollout(app).is_some_and(|(_, rollout)| !rollout.state.is_finished()))
     }
 
-    /// Assigns an existing generation to one more node. A node that is still draining it keeps its ports.
+    /// Assigns an existing config generation to one more node. A node that is still draining it keeps its ports.
     pub(super) fn add_assignment(
         &mut self,
         at: LogPosition,
@@ -381,7 +382,7 @@ impl Fleet {
         }
     }
 
-    /// Withdraws a generation from all nodes: it is removed where it never served, and drained elsewhere.
+    /// Withdraws a config generation from all nodes: it is removed where it never served, and drained elsewhere.
     pub(super) fn withdraw(&mut self, at: LogPosition, app: &AppName, generation: GenerationId) {
         let nodes: Vec<NodeId> = self.nodes_of(app, generation).collect();
         for node in nodes {
@@ -394,7 +395,8 @@ impl Fleet {
         self.set_generation_state(app, generation, GenerationState::Draining);
     }
 
-    /// Withdraws a generation from the nodes where it has not started serving. Returns whether it serves on any node.
+    /// Withdraws a config generation from the nodes where it has not started serving. Returns whether it serves on any
+    /// node.
     pub(super) fn withdraw_unserved(
         &mut self,
         at: LogPosition,

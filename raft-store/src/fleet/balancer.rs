@@ -9,7 +9,7 @@ use flotilla_spec::AppName;
 use super::{ApplyResult, Fleet, LogPosition, NodeId};
 use crate::{Rejection, Reply};
 
-/// Maximum number of balancers in a fleet. Each costs a task on the leader, and its state is held in memory.
+/// Maximum number of balancers in a cluster. Each costs a task on the leader, and its state is held in memory.
 pub const BALANCERS_MAX: usize = 64;
 /// Maximum size of each string in a balancer's settings, in bytes.
 const TEXT_BYTES_MAX: usize = 256;
@@ -57,7 +57,7 @@ pub struct Haproxy {
     pub node: Option<NodeId>,
     /// Pattern for the names of backends, with `{app}` and `{port}`.
     pub backend: String,
-    /// Name prefix of the servers that the fleet manages; all other servers are left untouched.
+    /// Name prefix of the servers that the cluster manages; all other servers are left untouched.
     pub prefix: String,
     /// Parameters of a server that is added at run time, written as in HAProxy's configuration file.
     pub options: String,
@@ -181,7 +181,7 @@ impl Fleet {
 }
 
 impl BalancerKind {
-    /// Whether the fleet sets and observes the balancer's servers, as opposed to being polled by the balancer.
+    /// Whether the cluster sets and observes the balancer's servers, as opposed to being polled by the balancer.
     pub fn is_managed(&self) -> bool {
         match self {
             Self::Haproxy(_) | Self::Nginx { .. } | Self::Envoy { .. } => true,

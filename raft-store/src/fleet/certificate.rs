@@ -25,7 +25,8 @@ pub struct Certificate {
     /// The private key in PEM, encrypted with the cluster's data key.
     pub key: Blob,
     pub origin: Origin,
-    /// When the certificate was stored, on the fleet's monotonic clock. Set by the state machine, not by the proposer.
+    /// When the certificate was stored, on the cluster's monotonic clock. Set by the state machine, not by the
+    /// proposer.
     #[serde(default)]
     pub since: Timestamp,
 }
@@ -38,11 +39,11 @@ pub enum Origin {
     Imported,
     /// Issued by an ACME server and renewed automatically.
     Ordered,
-    /// Issued by the fleet's internal CA and renewed automatically.
+    /// Issued by the cluster's internal CA and renewed automatically.
     Internal,
 }
 
-/// The fleet's internal CA, for hosts that no public CA can validate. It is separate from the cluster CA, which
+/// The cluster's internal CA, for hosts that no public CA can validate. It is separate from the cluster CA, which
 /// authenticates nodes and users.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -53,7 +54,7 @@ pub struct Root {
     pub key: Blob,
 }
 
-/// A change to the fleet's certificates.
+/// A change to the cluster's certificates.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum CertificateChange {

@@ -51,7 +51,7 @@ impl Fleet {
         self.events.iter().rev().find(|event| event.index <= index).map(|event| event.id())
     }
 
-    /// Whether this fleet's history definitely does not contain the event. False if the event is older than all
+    /// Whether this cluster's history definitely does not contain the event. False if the event is older than all
     /// retained events.
     pub fn lacks_event(&self, id: EventId) -> bool {
         let skipped = self.recovery.last.map(|last| last.index + 1..=last.index + RECOVERY_INDEX_GAP);

@@ -35,11 +35,12 @@ id! {
     NodeId
 }
 id! {
-    /// Identity of a generation: the log index of the command that created it.
+    /// Identifies a generation (one version of an app as the nodes run it) by the log index of the command that created
+    /// it.
     GenerationId
 }
 id! {
-    /// A point in time in milliseconds, assigned by the leader. Timestamps that measure durations use the fleet's
+    /// A point in time in milliseconds, assigned by the leader. Timestamps that measure durations use the cluster's
     /// monotonic clock; those that are shown to users are wall-clock time since the Unix epoch.
     Timestamp
 }
@@ -52,12 +53,13 @@ impl Timestamp {
     }
 }
 
-/// Milliseconds to add to the fleet's monotonic clock to get wall-clock time. For display only: no duration depends on it.
+/// Milliseconds to add to the cluster's monotonic clock to get wall-clock time. For display only: no duration depends
+/// on it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WallClockOffset(pub i64);
 
 impl WallClockOffset {
-    /// The offset between simultaneous readings of the fleet's monotonic clock (`time`) and the wall clock.
+    /// The offset between simultaneous readings of the cluster's monotonic clock (`time`) and the wall clock.
     pub fn between(time: Timestamp, wall_clock: Timestamp) -> Self {
         let millis = |stamp: Timestamp| i64::try_from(stamp.0).unwrap_or(i64::MAX);
         Self(millis(wall_clock) - millis(time))

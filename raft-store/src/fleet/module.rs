@@ -29,7 +29,7 @@ pub struct Module {
     pub is_whole: bool,
     /// Log index at which the first chunk of the WebAssembly module was added.
     pub begun: u64,
-    /// When a part was last uploaded or the module was last requested, on the fleet's monotonic clock.
+    /// When a part was last uploaded or the module was last requested, on the cluster's monotonic clock.
     pub since: Timestamp,
 }
 
@@ -192,7 +192,7 @@ impl Fleet {
         module.map(Arc::make_mut).ok_or_else(|| stale("the module has been removed"))
     }
 
-    /// Checks that the fleet has all modules of a spec.
+    /// Checks that the cluster has all modules of a spec.
     pub(super) fn check_modules(&self, spec: &AppSpec) -> Result<(), Rejection> {
         let is_missing =
             |digest: &ModuleDigest| !self.modules.get(digest).is_some_and(|found| found.is_whole);

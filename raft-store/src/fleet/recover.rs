@@ -8,8 +8,8 @@ use super::{
 };
 use crate::{Identity, SchemaVersion};
 
-/// Maximum number of former cluster ids that a fleet retains. Members of those clusters are redirected to the recovered
-/// cluster.
+/// Maximum number of former cluster ids that a cluster retains. Members of those clusters are redirected to the
+/// recovered cluster.
 pub const FORMER_MAX: usize = 16;
 /// How long a former member of a cluster with mTLS may rejoin with its key.
 const REJOIN_BY_KEY_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -25,8 +25,8 @@ impl Cluster {
 }
 
 impl Fleet {
-    /// Returns a fleet with the same apps and generations, a new cluster id, and `survivor` as its only member. The
-    /// other members get their settings, apps and ports back when they rejoin.
+    /// Returns a cluster state with the same apps and generations, a new cluster id, and `survivor` as its only member.
+    /// The other members get their settings, apps and ports back when they rejoin.
     pub fn recovered(&self, index: u64, time: Timestamp, survivor: &Identity) -> Self {
         let mut fleet = self.clone();
         fleet.index = index;

@@ -21,7 +21,7 @@ use crate::Reply;
 /// store that the evicted alarm refers to remains on its node.
 pub const ALARMS_MAX: usize = 256;
 
-/// The fleet's record of recoveries and of members that rejoined under a new id. Stored as JSON.
+/// The cluster's record of recoveries and of members that rejoined under a new id. Stored as JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Recovery {
@@ -177,7 +177,7 @@ impl Fleet {
         }
     }
 
-    /// Assigns a node the apps that it had before a recovery, at their currently serving generations.
+    /// Assigns a node the apps that it had before a recovery, at their currently serving config generations.
     fn reassign_apps(&mut self, at: LogPosition, node: NodeId, apps: &BTreeSet<AppName>) {
         for name in apps {
             let serving = self.apps.get(name).filter(|app| !app.deleted).and_then(|app| app.serving);
@@ -249,7 +249,8 @@ mod tests {
         result
     }
 
-    /// A fleet of two members. The second is demoted, runs an app on an allocated port, and manages an nginx balancer.
+    /// A cluster state of two members. The second is demoted, runs an app on an allocated port, and manages an nginx
+    /// balancer.
     fn fleet() -> Fleet {
         let mut fleet = Fleet::default();
         let (id, name) = (ClusterId("a".to_owned()), "fra".to_owned());

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::Rejection;
 
-/// The transition of an app from one generation to the next, node by node.
+/// The transition of an app from one config generation to the next, node by node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rollout {
     /// The last generation whose rollout completed; `None` if there is none. It serves until the new generation does,
@@ -93,10 +93,11 @@ pub enum Step {
         since: Timestamp,
     },
     Ready,
-    /// The node is shifting a share of the app's traffic to the generation.
+    /// The node is shifting a share of the app's traffic to the config generation.
     Shifting {
         since: Timestamp,
-        /// The percentage of the app's traffic on the node that is being shifted to the new generation, 1 to 100.
+        /// The percentage of the app's traffic on the node that is being shifted to the new config generation, 1 to
+        /// 100.
         percent: u8,
     },
     /// The new generation receives its share of the node's traffic, and is monitored until `min_healthy` has elapsed
@@ -142,8 +143,8 @@ impl Step {
         }
     }
 
-    /// The percentage of the app's traffic on the node that is assigned to the generation; `None` if none is assigned
-    /// at this step.
+    /// The percentage of the app's traffic on the node that is assigned to the config generation; `None` if none is
+    /// assigned at this step.
     pub fn share(&self) -> Option<u8> {
         match self {
             Self::Shifting { percent, .. } | Self::Monitoring { percent, .. } => Some(*percent),

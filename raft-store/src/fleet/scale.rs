@@ -18,7 +18,7 @@ pub struct Scale {
     pub short: u32,
 }
 
-/// Who set the replica count.
+/// Whether a user or the autoscaler set the replica count of an app.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScaledBy {
     /// The replica count was set by a user with `app scale`, and applies until the user removes it.

@@ -125,7 +125,7 @@ pub struct User {
     pub role: Role,
     /// The apps that a deployer may change, by name with `*`, or by a label as `key=value`. Empty: all.
     pub apps: Vec<String>,
-    /// The team to which the user is confined; `None` = the role applies to the whole fleet.
+    /// The team to which the user is confined; `None` = the role applies to the whole cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub team: Option<String>,
     /// Digests of the user's public keys, one for each machine that the user works from.

@@ -20,7 +20,7 @@ const TEAMS_MAX: usize = 1_024;
 /// Maximum number of grants per team. Each resource of a spec is compared with all of them.
 const GRANTS_MAX: usize = 4_096;
 
-/// The teams of a fleet, and what each of them owns.
+/// The teams of a cluster, and what each of them owns.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Stored", into = "Stored")]
 pub struct Teams {
@@ -73,8 +73,8 @@ pub enum Object {
 #[serde(deny_unknown_fields)]
 pub struct Owner {
     pub team: String,
-    /// Log index from which events and generations belong to this object. Older ones belong to a deleted object of the
-    /// same name.
+    /// Log index from which events and config generations belong to this object. Older ones belong to a deleted object
+    /// of the same name.
     pub since: u64,
 }
 
@@ -97,7 +97,7 @@ pub enum TeamChange {
     Remove { name: String },
     /// Makes the team the owner of existing objects.
     Assign { name: String, objects: BTreeSet<Object> },
-    /// Leaves objects of the team without an owner.
+    /// Removes the team's ownership of these objects, so that they have no owner.
     Release { name: String, objects: BTreeSet<Object> },
 }
 
@@ -362,7 +362,7 @@ impl Fleet {
     }
 }
 
-/// The effect of a team's change on owned objects.
+/// What a change by a team member does to the apps, secrets and certificates that teams can own.
 enum Effect {
     Apply(Vec<Object>),
     Put(Vec<Object>),

@@ -331,7 +331,7 @@ pub(crate) fn arbitrary_command() -> impl Strategy<Value = Command> {
     })
 }
 
-/// A random change that is adapted to the state of the fleet before it is applied.
+/// A random change that is adapted to the state of the cluster before it is applied.
 #[derive(Clone, Debug)]
 pub(crate) struct Intent {
     pub(crate) pick: (usize, usize, usize),
@@ -343,8 +343,8 @@ pub(crate) fn arbitrary_intent() -> impl Strategy<Value = Intent> {
 }
 
 impl Intent {
-    /// Adapts the change to the fleet. Three times out of four it refers to existing objects, so that random walks
-    /// reach deep states.
+    /// Adapts the change to the cluster state. Three times out of four it refers to existing objects, so that random
+    /// walks reach deep states.
     pub(crate) fn adapt(&self, fleet: &Fleet) -> Change {
         let (first, second, third) = self.pick;
         if fleet.members.is_empty() {

@@ -69,7 +69,7 @@ impl Leader {
     }
 }
 
-/// One node's copy of the fleet, decoded from the replicated bytes.
+/// One node's copy of the cluster state, decoded from the replicated bytes.
 struct Learner {
     fleet: Arc<Fleet>,
     install_time: Duration,

@@ -42,7 +42,7 @@ pub(super) struct Deployment {
 /// The fleet state that the test steps expect. It is never read from the fleet, except for certificates that the fleet
 /// issues.
 pub(super) struct ExpectedState {
-    /// The version of the targets, for the apps that change.
+    /// The version that the targets are expected to report, for each app that the test updates.
     pub(super) versions: BTreeMap<&'static str, u16>,
     /// The node that serves a canary of `shop`, and its version.
     pub(super) canary: Option<(String, u16)>,
@@ -50,7 +50,7 @@ pub(super) struct ExpectedState {
     pub(super) is_rolled_back: bool,
     /// The certificate of each app with TLS.
     pub(super) certificates: BTreeMap<&'static str, CertificateDer<'static>>,
-    /// The version of the secret `users`.
+    /// The version of the secret `users` that the nodes are expected to use.
     pub(super) users: u32,
     pub(super) has_quorum: bool,
 }

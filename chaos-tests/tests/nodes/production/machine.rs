@@ -34,7 +34,7 @@ pub(super) struct Machine {
     pub(super) name: String,
     pub(super) address: Ipv4Addr,
     pub(super) state: State,
-    /// The installed release, see [`binary`].
+    /// The Flotilla release that is installed on this machine; [`binary`] returns its path.
     pub(super) release: &'static str,
     pub(super) log: PathBuf,
     process: Option<Child>,

@@ -52,7 +52,7 @@ pub(super) struct Site {
     logs: TempDir,
 }
 
-/// `deploy/production` in the repository.
+/// Returns the path of the example deployment in the repository, `deploy/production`.
 pub(super) fn shipped() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/production")
 }

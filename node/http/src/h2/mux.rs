@@ -41,7 +41,7 @@ const STREAM_ERRORS_MAX: u32 = 1024;
 /// Maximum number of locally reset streams that are remembered, so that frames still in flight can be ignored.
 const RECENTLY_RESET_MAX: usize = 256;
 
-/// The other side of a connection.
+/// Whether the remote side of an HTTP/2 connection is a client or a server.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Peer {
     Client,

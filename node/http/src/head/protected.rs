@@ -153,7 +153,7 @@ fn is_same_variable(one: &[u8], other: &[u8]) -> bool {
 mod tests {
     use super::*;
 
-    /// The header names that are left after `change`.
+    /// Builds a head with the headers `names`, applies `change` to it, and returns the names of the remaining headers.
     fn check(names: &str, change: impl FnOnce(&mut Head)) -> String {
         let lines: String = names.split(' ').map(|name| format!("{name}: 1\r\n")).collect();
         let mut head = Head::default();

@@ -37,7 +37,7 @@ const ID_BYTES_MAX: usize = 128;
 const HEX: &[u8; 16] = b"0123456789abcdef";
 const REQUEST_ID: &str = "X-Request-Id";
 
-/// One worker's part of the access log.
+/// Collects the access log records of one worker thread into batches for the writer thread.
 pub(crate) struct WorkerLog {
     shared: Arc<AccessLog>,
     batch: RefCell<Batch>,
@@ -98,7 +98,7 @@ impl WorkerLog {
         }
     }
 
-    /// Whether there is a trace consumer.
+    /// Whether a consumer, such as the OTLP exporter, has subscribed to request traces.
     pub(crate) fn is_traced(&self) -> bool {
         self.shared.is_traced.load(Relaxed)
     }
@@ -183,7 +183,7 @@ impl RecordBuilder {
         (self.entry.client, self.entry.port, self.entry.tls) = (client, port, tls);
     }
 
-    /// Records the fields of a request. `host` is the host that the client asked for.
+    /// Copies the logged fields of a request into the access log record. `host` is the host that the client requested.
     pub(crate) fn capture_request(&mut self, services: &Services, host: &str, request: &Head) {
         let source = self.source.clone().expect("the record has been started");
         let logs_query = source.config.as_ref().is_some_and(|config| config.query);

@@ -34,7 +34,7 @@ macro_rules! reasons {
 reasons! {
     /// The client received the whole response, or both sides closed the session.
     Done "done",
-    /// The client disconnected first.
+    /// The client disconnected before the request or session was complete.
     #[default]
     ClientGone "client_gone",
     /// The client took too long to send its request (408).
@@ -152,7 +152,7 @@ pub(crate) enum TextField {
 
 pub(super) const TEXT_FIELDS: usize = 5;
 
-/// The app and generation that records belong to, with its log settings. Each worker has its own copy.
+/// The app and config generation that records belong to, with its log settings. Each worker has its own copy.
 pub(crate) struct LogSource {
     pub(super) app: Arc<str>,
     pub(super) generation: u64,
@@ -199,7 +199,7 @@ pub(super) struct Entry {
     pub(super) kind: Kind,
     /// When the request or session ended.
     pub(super) ended_at: Option<Instant>,
-    /// Index of the record's app and generation in the batch's `sources`.
+    /// Index of the record's app and config generation in the batch's `sources`.
     pub(super) source: u32,
     pub(super) client: Option<IpAddr>,
     pub(super) port: u16,

@@ -57,7 +57,7 @@ enum Kind {
     EncryptedKey,
     /// A private key in the format of OpenSSH.
     SshKey,
-    /// A bundle: PKCS #7 or PKCS #12.
+    /// A PKCS #7 or PKCS #12 container of certificates or keys.
     Bundle,
     Csr,
     PublicKey,

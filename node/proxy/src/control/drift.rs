@@ -22,7 +22,7 @@ pub struct Drift {
 /// How a port differed from its desired state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DriftKind {
-    /// New sessions and requests on the port were routed to the wrong generation, or to none (`None`).
+    /// New sessions and requests on the port were routed to the wrong config generation, or to none (`None`).
     LedElsewhere { to: Option<u64> },
     /// A worker did not accept connections on the port.
     NotAccepting { worker: usize },
@@ -101,7 +101,8 @@ impl ControlState {
         (drifts, effects)
     }
 
-    /// Returns the digest of a generation if all its ports route to it, and otherwise a digest of what they route to.
+    /// Returns the digest of a config generation if all its ports route to it, and otherwise a digest of what they
+    /// route to.
     pub(super) fn served_digest(&self, entry: &GenerationEntry) -> [u8; 32] {
         let own = entry.generation.digest;
         let config = &entry.generation.config;

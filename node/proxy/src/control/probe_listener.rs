@@ -56,7 +56,8 @@ fn describe_port(port: Option<u16>, protocol: Option<Protocol>) -> String {
 }
 
 impl ControlState {
-    /// Opens a probe listener for the first port of the generation that matches `port` and `protocol`, if those are given.
+    /// Opens a probe listener for the first port of the config generation that matches `port` and `protocol`, if those
+    /// are given.
     pub(crate) fn open_probe_listener(
         &mut self,
         app: &str,

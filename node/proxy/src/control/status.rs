@@ -4,27 +4,27 @@ use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
 use crate::{config::TransportProtocol, generation::stats::GenerationStats, upstream::TargetStatus};
 
-/// Lifecycle phase of a generation.
+/// The lifecycle phase of a generation, which is one compiled version of an app's configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// The generation is ready to serve. This includes one that served until another replaced it: it stays loaded and
-    /// can serve again immediately.
+    /// The config generation is ready to serve. This includes one that served until another replaced it: it stays
+    /// loaded and can serve again immediately.
     Prepared,
-    /// The generation receives the new sessions and requests of its ports.
+    /// The config generation receives the new sessions and requests of its ports.
     Serving,
-    /// The generation receives no new sessions or requests, except on ports that are still closing.
+    /// The config generation receives no new sessions or requests, except on ports that are still closing.
     Draining,
-    /// The generation is removed as soon as its ports are closed.
+    /// The config generation is removed as soon as its ports are closed.
     Removing,
 }
 
-/// Status of one generation.
+/// The status of a generation, which is one compiled version of an app's configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GenerationStatus {
     pub app: Arc<str>,
     pub generation: u64,
     pub phase: Phase,
-    /// Percentage of the clients that the generation serves: 100 if it serves alone, 0 if it does not serve.
+    /// Percentage of the clients that the config generation serves: 100 if it serves alone, 0 if it does not serve.
     pub percent: u8,
     /// Digest of the compiled configuration. While the generation serves, it is computed from what its ports actually
     /// route to.
@@ -33,11 +33,11 @@ pub struct GenerationStatus {
     pub targets: Vec<TargetStatus>,
     /// Number of sessions, requests and tunnels that still use the generation.
     pub pins: u64,
-    /// Cumulative traffic counters of the generation.
+    /// Cumulative traffic counters of the config generation.
     pub tally: GenerationStats,
 }
 
-/// Status of a port of a generation. A closed port is missing from the status.
+/// Status of a port of a config generation. A closed port is missing from the status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PortStatus {
     pub address: IpAddr,
@@ -49,16 +49,17 @@ pub struct PortStatus {
 /// Lifecycle state of a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PortState {
-    /// Bound but not listening; connections are refused until a generation serves the port.
+    /// Bound but not listening; connections are refused until a config generation serves the port.
     Bound,
     Listening,
-    /// No generation needs the port any more. It keeps accepting until no TCP handshake can still be in progress.
+    /// No config generation needs the port any more. It keeps accepting until no TCP handshake can still be in
+    /// progress.
     Closing {
         left: Duration,
     },
 }
 
-/// The reason why a generation could not be prepared.
+/// The reason why a config generation could not be prepared.
 #[derive(Debug, thiserror::Error)]
 pub enum PrepareError {
     /// The configuration is invalid.
@@ -100,7 +101,7 @@ fn describe_bind_error(
     }
 }
 
-/// The generation is not prepared, or not any more; prepare it first.
+/// The config generation is not prepared, or not any more; prepare it first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("generation {0} is not prepared")]
 pub struct UnknownGeneration(pub u64);

@@ -31,7 +31,7 @@ enum StampKind {
     /// Device, inode, length, and modification time in nanoseconds; `None` if the file does not exist.
     Disk(Option<(u64, u64, u64, u128)>),
     Memory(Entry),
-    /// The version of a certificate in a store.
+    /// The version number of a certificate that is held in a certificate store instead of a file.
     Stored(u64),
 }
 

@@ -115,7 +115,7 @@ impl BodyDecoder {
         self.decoder.begin(framing, bytes_max);
     }
 
-    /// Starts a response body.
+    /// Resets the decoder to read a response body with this framing and of at most `bytes_max` bytes.
     pub(crate) fn begin_response(&mut self, framing: Framing, bytes_max: u64) {
         self.sender = DisconnectWatch::default();
         self.decoder.begin_response(framing, bytes_max);
@@ -289,7 +289,7 @@ impl MessageWriter {
         &self.prefix
     }
 
-    /// Discards whatever is left of the previous message.
+    /// Discards the unwritten rest of the previous HTTP message, so that the writer can be reused.
     pub(crate) fn reset(&mut self) {
         self.prefix.clear();
         self.suffix.clear();

@@ -12,7 +12,7 @@ use crate::runtime::clock::{Clock, Expiry, NEVER, Timer, millis};
 pub(crate) enum TimeoutKind {
     /// Waiting for the first byte of the next request.
     NextRequest,
-    /// Waiting for the rest of a request head.
+    /// The timeout for receiving the rest of a request head.
     Head,
     /// Waiting for the upstream. If the deadline expires, the client receives a 504.
     Upstream,

@@ -17,14 +17,14 @@ use crate::net::body_io::{BodyIo, Disconnected};
 /// Tracks whether the sender of a body is still connected, as far as is known.
 #[derive(Default)]
 pub(crate) enum DisconnectWatch {
-    /// The sender has not closed its write side.
+    /// The peer that sends the body has not closed its write side.
     #[default]
     Open,
     /// The sender has closed its write side, but may still be reading.
     HalfClosed,
     /// The sender has closed its write side, and its connection is watched for a reset.
     AwaitingReset(Disconnected),
-    /// The connection to the sender is broken.
+    /// The connection to the peer that sends the body is broken.
     Closed,
 }
 

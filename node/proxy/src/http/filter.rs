@@ -71,7 +71,7 @@ struct ChainEntry {
     paused: [Option<NextPart>; 2],
 }
 
-/// What follows the body bytes received so far.
+/// The part of a message that follows the body bytes that the filter chain has received so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum NextPart {
     /// More body data follows the bytes received so far.

@@ -451,7 +451,7 @@ impl Session {
     }
 }
 
-/// Handles one request.
+/// Serves the request on one HTTP/2 stream.
 #[expect(clippy::manual_async_fn, reason = "an async fn stores its arguments twice")]
 fn handle_request(
     mut connection: Connection<ServerStream>,

@@ -410,7 +410,7 @@ fn is_listed(listed: &[Vec<u8>], header: &HeaderField<'_>) -> bool {
     listed.iter().any(|name| name.eq_ignore_ascii_case(header.name))
 }
 
-/// The value of `Upgrade` without `h2c`.
+/// Returns the protocols in the request's `Upgrade` header, except `h2c`.
 fn offered_protocols(head: &Head) -> Vec<u8> {
     let mut values = head.get_all(KnownHeader::Upgrade);
     match (values.next(), values.next()) {

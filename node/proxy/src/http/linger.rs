@@ -39,7 +39,7 @@ const READ_TIME_MAX: Duration = Duration::from_secs(30);
 pub(super) struct Linger {
     /// The smallest send queue so far, in bytes; `None` before the first check.
     queued_min: Option<u64>,
-    /// When the send queue last shrank.
+    /// When the socket's send queue last shrank, which shows that the client is still receiving the response.
     progress_at: u64,
     received_at: u64,
 }
@@ -50,7 +50,7 @@ impl Linger {
         Linger { queued_min: None, progress_at: start, received_at: start }
     }
 
-    /// Records that the client has sent something.
+    /// Records that data arrived from the client during a lingering close.
     pub(super) fn on_received(&mut self, now: u64) {
         self.received_at = now;
     }

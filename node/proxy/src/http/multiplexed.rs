@@ -37,7 +37,7 @@ pub(super) struct SharedStreamState {
     /// Two checkpoints for estimating the age of a stream, the older one first. Each is a time in milliseconds and the
     /// id of the stream that started then; all streams with lower ids are older.
     checkpoints: Cell<[(u64, u32); 2]>,
-    /// The deadline of the connection.
+    /// The timer for timeouts of the connection as a whole, as opposed to those of its streams.
     pub(super) timer: Timer,
     /// Deadlines of finished streams, kept for reuse.
     deadline_pool: RefCell<Vec<Deadline>>,
@@ -119,7 +119,7 @@ pub(super) struct ConnectionState {
     drain_order: u16,
     /// How many requests the connection has carried.
     requests: u32,
-    /// Whether no stream was open at the last check.
+    /// Whether the connection had no open stream when it was last checked.
     is_idle: bool,
     /// Whether GOAWAY was sent, so that the client must open no more streams.
     pub(super) is_draining: bool,

@@ -27,7 +27,7 @@ const YIELD_AFTER_BYTES: u64 = 1024 * 1024;
 /// How much of a body has been spliced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SpliceProgress {
-    /// The body was spliced to its end.
+    /// The whole body has been forwarded with `splice(2)`.
     Complete,
     /// More of the body is left, and the next bytes must be read normally.
     Partial,

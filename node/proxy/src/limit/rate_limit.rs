@@ -21,7 +21,7 @@ const SHARDS: usize = 16;
 /// them.
 const WAYS: usize = 8;
 
-/// The rate limiter of one app, shared by all its generations that have the same settings.
+/// The rate limiter of one app, shared by all its config generations that have the same settings.
 pub(crate) struct RateLimiter {
     pub(crate) config: RateConfig,
     quota: Quota,

@@ -30,7 +30,7 @@ impl Stream {
         }
     }
 
-    /// Returns the socket.
+    /// Returns the underlying socket, with or without TLS on top of it.
     pub(crate) fn tcp(&self) -> &TcpStream {
         match self {
             Stream::Plain(stream) => stream,

@@ -50,7 +50,7 @@ pub(crate) struct DatagramRouter {
     pub(crate) reset_key: hmac::Key,
 }
 
-/// Where a datagram must be routed.
+/// The worker or process to which a received QUIC datagram must be delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Destination {
     /// The receiving worker: it owns the connection, or the datagram starts a connection or has no known owner.

@@ -91,7 +91,7 @@ impl DerefMut for Buffer {
 pub(crate) struct ReadBufferPool(FreeList<Box<[u8]>>);
 
 impl ReadBufferPool {
-    /// Returns an empty buffer.
+    /// Takes an empty read buffer from the pool, or allocates one if the pool has none.
     pub(crate) fn take(&self) -> Buffer {
         Buffer { memory: self.0.take().unwrap_or_else(|| vec![0; BUFFER_BYTES].into_boxed_slice()), len: 0 }
     }

@@ -15,7 +15,7 @@ use std::{
 
 use tokio::time::Instant;
 
-/// Resolution of every timeout for traffic.
+/// The tick interval of the timer wheel, and so the resolution of all request and session timeouts.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
 /// Sentinel deadline for a timer that never expires.
 pub(crate) const NEVER: u64 = u64::MAX;
@@ -38,7 +38,8 @@ pub(crate) struct Clock {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Expiry {
     Deadline,
-    /// The timer was aborted, for example because the control plane force-closed everything that still uses a generation.
+    /// The timer was aborted, for example because the control plane force-closed everything that still uses a config
+    /// generation.
     Aborted,
 }
 
@@ -52,7 +53,7 @@ struct TimerEntry {
     /// left over from before the deadline was moved earlier.
     scheduled: Cell<u64>,
     is_aborted: Cell<bool>,
-    /// Id of the generation that the timer's task currently uses, for [`Clock::abort_generation`]; 0 = none.
+    /// Id of the config generation that the timer's task currently uses, for [`Clock::abort_generation`]; 0 = none.
     generation: Cell<u64>,
     waker: RefCell<Option<Waker>>,
 }
@@ -153,7 +154,7 @@ impl Clock {
         }
     }
 
-    /// Aborts every timer.
+    /// Marks all timers of this worker as aborted, which ends the sessions and requests that own them.
     pub(crate) fn abort_all(&self) {
         for entry in self.wheel.borrow().iter().flatten() {
             entry.is_aborted.set(true);
@@ -204,7 +205,8 @@ impl Timer {
         self.0.deadline.get()
     }
 
-    /// Sets the generation that the timer's task uses, so that [`Clock::abort_generation`] can abort it; 0 = none.
+    /// Sets the config generation that the timer's task uses, so that [`Clock::abort_generation`] can abort it; 0 =
+    /// none.
     pub(crate) fn set_generation(&self, generation: u64) {
         self.0.generation.set(generation);
     }

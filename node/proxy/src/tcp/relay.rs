@@ -153,7 +153,7 @@ struct Direction<'a> {
     state: DirectionState,
     /// Whether data was written since the last flush and may still be buffered in the TLS layer.
     is_unflushed: bool,
-    /// Whether a write to the sink has failed.
+    /// Whether a write to the receiving connection of this direction has failed.
     write_failed: bool,
     bytes_written: u64,
     received: &'a LocalCounter,
@@ -268,7 +268,7 @@ impl<'a> Direction<'a> {
         Poll::Ready(Ok(()))
     }
 
-    /// Returns the buffer to the worker.
+    /// Returns the copy buffer to the worker's buffer pool.
     fn release_buffer(&mut self, worker: &Worker) {
         if let Some(buffer) = self.buffer.take() {
             worker.buffers.put(buffer);

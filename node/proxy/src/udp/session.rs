@@ -25,8 +25,8 @@ pub(super) struct FlowKey {
     pub(super) client: SocketAddr,
     /// The address that the client has sent to, if the port listens on several.
     pub(super) local: Option<LocalAddr>,
-    /// The endpoint and the generation of a UDP session that lasts for a single request; `None` if the session forwards
-    /// all datagrams of its client.
+    /// The endpoint and the config generation of a UDP session that lasts for a single request; `None` if the session
+    /// forwards all datagrams of its client.
     pub(super) route: Option<(usize, u64)>,
 }
 

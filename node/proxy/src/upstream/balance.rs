@@ -28,7 +28,7 @@ pub struct Candidates<'a> {
     pub key: Option<u64>,
     /// Endpoints that this session has tried already and must not get again, as indexes into `set.endpoints`.
     pub tried: &'a [u32],
-    /// 64 random bits, fresh for each choice.
+    /// A random number for the load balancing strategy, generated anew for each pick.
     pub random: u64,
 }
 
@@ -120,7 +120,7 @@ impl Strategies {
         self.0.get(name)?.layout.clone()
     }
 
-    /// Returns the names of all strategies.
+    /// Returns the names of all registered load balancing strategies.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.0.keys().map(String::as_str)
     }

@@ -13,7 +13,7 @@ const BUCKETS: u32 = 10;
 /// Number of requests that a half-open circuit lets through. All of them must succeed.
 pub(super) const TRIAL_REQUESTS: u32 = 3;
 
-/// State of a circuit.
+/// The state of an endpoint's circuit breaker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum CircuitState {
     #[default]

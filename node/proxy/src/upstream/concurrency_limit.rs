@@ -17,10 +17,11 @@ use std::{
 
 use crate::{config::Limits, net::address::Address};
 
-/// The concurrency limit state of one app: its in-flight and pending requests and sessions, across all generations.
+/// The concurrency limit state of one app: its in-flight and pending requests and sessions, across all config
+/// generations.
 #[derive(Default)]
 pub(crate) struct ConcurrencyLimits {
-    /// HTTP requests in progress.
+    /// Limits the number of HTTP requests in flight; each holds one permit.
     pub(crate) requests: Arc<Semaphore>,
     /// All queued requests and sessions, whichever limit they are waiting for.
     pending: Arc<Semaphore>,
@@ -48,7 +49,7 @@ pub(crate) struct Permit(Arc<Semaphore>);
 /// A FIFO queue of requests waiting for capacity. Only the first waiter may acquire a released permit.
 #[derive(Default)]
 pub(crate) struct WaitQueue {
-    /// Length of the queue, to be read without the lock.
+    /// The number of waiters in the queue, kept outside `state` so that it can be read without the lock.
     length: AtomicUsize,
     state: Mutex<WaitQueueState>,
 }

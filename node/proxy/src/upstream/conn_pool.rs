@@ -80,7 +80,7 @@ pub(crate) struct EndpointSettings {
     pub(crate) idle_timeout: Duration,
     pub(crate) keepalive: TcpKeepalive,
     pub(crate) transport: Option<Arc<UpstreamTransport>>,
-    /// Version of HTTP as configured.
+    /// The HTTP version that the pool is configured to use for this endpoint.
     pub(crate) protocol: UpstreamProtocol,
     /// Whether health checks are gRPC calls, which implies that the endpoint supports HTTP/2.
     pub(crate) is_grpc: bool,

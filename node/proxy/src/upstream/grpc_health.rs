@@ -132,7 +132,7 @@ mod tests {
     /// Response of the test server: a health status, a gRPC status, or only an HTTP status.
     enum MockResponse {
         Health(i32),
-        /// A gRPC status without a message.
+        /// The test server responds with this gRPC status, and without a response message.
         Grpc(&'static str),
         Http(u16),
     }

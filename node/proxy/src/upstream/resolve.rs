@@ -61,7 +61,7 @@ pub(super) struct Query {
     pub(super) stale: Duration,
 }
 
-/// How a name is resolved.
+/// The kind of DNS records that are queried to resolve a target's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum QueryKind {
     /// A host name with A or AAAA records.

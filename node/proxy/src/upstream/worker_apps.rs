@@ -45,7 +45,7 @@ impl RequestCounts {
     }
 }
 
-/// The state that one worker keeps for an app across generations.
+/// The state that one worker keeps for an app across config generations.
 #[derive(Default)]
 struct LocalApp {
     metrics: Weak<AppMetrics>,

@@ -21,7 +21,7 @@ use tokio::{net::TcpStream, task::JoinSet, time::Instant};
 
 use crate::support::*;
 
-/// The next generation of `app`, with different targets.
+/// The next config generation of `app`, with different targets.
 fn next_generation(app: &AppConfig, targets: &[SocketAddr]) -> AppConfig {
     let mut next = app.clone();
     next.generation += 1;

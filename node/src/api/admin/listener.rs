@@ -54,7 +54,7 @@ pub(crate) struct AdminStream {
     stream: TryMaybeDone<BoxFuture<'static, io::Result<Stream>>>,
 }
 
-/// Looks up a certificate of the fleet on each handshake, so that an import or a renewal takes effect immediately.
+/// Looks up a certificate of the cluster on each handshake, so that an import or a renewal takes effect immediately.
 struct FleetCertificate {
     shared: NodeContext,
     name: String,

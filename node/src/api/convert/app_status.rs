@@ -15,7 +15,7 @@ use crate::{
 
 /// Maximum number of nodes whose problems are listed for one app; the rest are only counted.
 const NODES_LISTED_MAX: usize = 3;
-/// Maximum number of apps whose problems are listed in the fleet summary; the rest are only counted.
+/// Maximum number of apps whose problems are listed in the cluster summary; the rest are only counted.
 const APPS_LISTED_MAX: usize = 10;
 
 /// The status of an app across all of its nodes.
@@ -97,7 +97,7 @@ pub(super) fn count_eligible_nodes(fleet: &Fleet, name: &AppName, app: &App) -> 
     fleet.members.iter().filter(is_eligible).count()
 }
 
-/// Lists the disk problems of nodes and the problems of degraded apps, for the fleet summary.
+/// Lists the disk problems of nodes and the problems of degraded apps, for the cluster summary.
 pub(super) fn fleet_problems(fleet: &Fleet, observed: &ObservedState) -> Vec<String> {
     let active = fleet.apps.iter().filter(|(_, app)| !app.deleted && app.serving.is_some());
     let degraded = active.filter_map(|(name, app)| {
@@ -214,7 +214,7 @@ mod tests {
     /// The ids of the two test nodes. A member's id is the index of the Raft log entry that added it.
     const NODES: [NodeId; 2] = [NodeId(1), NodeId(2)];
 
-    /// A fleet in which both nodes are assigned to serve `web`.
+    /// A cluster state in which both nodes are assigned to serve `web`.
     fn fleet() -> Fleet {
         let mut log = TestLog::new();
         log.apply(Change::AddMember { member: member("n2") }).unwrap();

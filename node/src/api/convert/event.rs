@@ -14,7 +14,7 @@ pub(crate) struct EventQuery {
     pub(crate) since: Timestamp,
 }
 
-/// Converts the fleet events that match a query to protobuf, oldest first.
+/// Converts the cluster events that match a query to protobuf, oldest first.
 pub(crate) fn events_to_pb(fleet: &Fleet, query: &EventQuery) -> v1::EventsReply {
     let EventQuery { app, after, since } = query;
     let is_selected = |event: &&Event| event.time >= *since && (app.is_none() || event.app == *app);
@@ -52,7 +52,7 @@ mod tests {
 
     use super::*;
 
-    /// A fleet in which event `i` has log index `i` and time `i` ms, and is about the app if `i` is even.
+    /// A cluster state in which event `i` has log index `i` and time `i` ms, and is about the app if `i` is even.
     fn fleet(indexes: impl Iterator<Item = u64>) -> Fleet {
         let app = AppName::parse("web").unwrap();
         let event = |index: u64| Event {

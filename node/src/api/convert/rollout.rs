@@ -84,7 +84,7 @@ pub(super) fn steps_to_pb(
     steps.collect()
 }
 
-/// Returns the share of the app's traffic assigned to the generation on the node, in percent.
+/// Returns the share of the app's traffic assigned to the config generation on the node, in percent.
 pub(super) fn percent_of(fleet: &Fleet, node: NodeId, (app, generation): &(AppName, GenerationId)) -> u8 {
     fleet.traffic(node, app).map_or(0, |traffic| traffic.share_of(*generation))
 }

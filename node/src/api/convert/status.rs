@@ -67,8 +67,8 @@ pub(crate) fn nodes_to_pb(control: &ControlPlane) -> Vec<v1::Node> {
     present.map(node).collect()
 }
 
-/// Returns the applied index to show for a node. Entries after the last change to the fleet are internal to Raft, so a
-/// node that has applied that change counts as up to date.
+/// Returns the applied index to show for a node. Entries after the last change to the cluster state are internal to
+/// Raft, so a node that has applied that change counts as up to date.
 pub(super) fn effective_applied_index(reported: u64, changed: u64, commit: u64) -> u64 {
     if reported >= changed { commit.max(reported) } else { reported }
 }

@@ -67,7 +67,7 @@ fn state(is_drained: bool, per_node: &[v1::TargetOnNode]) -> &'static str {
     }
 }
 
-/// Returns the target's status on each node, from the newest generation that the node serves.
+/// Returns the target's status on each node, from the newest config generation that the node serves.
 fn status_per_node(
     fleet: &Fleet,
     observed: &ObservedState,

@@ -12,7 +12,7 @@ use crate::{
     raft::{consistency::poll, replica::Replica},
 };
 
-/// Lists lost changes by comparing a Raft store that this node archived with the current fleet state. An empty
+/// Lists lost changes by comparing a Raft store that this node archived with the current cluster state. An empty
 /// `store_name` selects the newest archived store.
 pub(super) async fn lost_changes(
     shared: &NodeContext,

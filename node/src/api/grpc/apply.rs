@@ -18,7 +18,7 @@ use crate::{
     security::teams::Scope,
 };
 
-/// Builds the fleet change that applies the given app specs, if the caller is authorized to apply all of them.
+/// Builds the cluster state change that applies the given app specs, if the caller is authorized to apply all of them.
 pub(super) fn admit(caller: &CallerContext, apps: Vec<v1::AppChange>) -> Result<Change, Status> {
     let changes = parse_changes(apps)?;
     let specs: Vec<_> = changes.iter().map(|(spec, _)| spec).collect();

@@ -45,7 +45,7 @@ impl Certificates for Service {
         Ok(Response::new(v1::ImportCertificateReply { certificate: listed.certificates.pop(), warnings }))
     }
 
-    /// Lists the fleet's certificates from this node's applied state, unless its disk has failed.
+    /// Lists the cluster's certificates from this node's applied state, unless its disk has failed.
     async fn list_certificates(
         &self,
         request: Request<v1::ListCertificatesRequest>,
@@ -111,7 +111,7 @@ impl Certificates for Service {
     }
 }
 
-/// Runs work that parses every certificate of the fleet on the blocking pool, so that it does not delay heartbeats.
+/// Runs work that parses every certificate of the cluster on the blocking pool, so that it does not delay heartbeats.
 async fn with_fleet<T: Send + 'static>(
     replica: &Replica,
     work: impl FnOnce(&Fleet) -> Result<T, Status> + Send + 'static,

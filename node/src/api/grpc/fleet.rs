@@ -287,7 +287,7 @@ impl fleet_server::Fleet for Service {
 
     type WatchEventsStream = Pin<Box<dyn Stream<Item = Result<v1::EventsReply, Status>> + Send>>;
 
-    /// Streams fleet events from the leader, which has them first. Without a leader, streams them from this node's
+    /// Streams cluster events from the leader, which has them first. Without a leader, streams them from this node's
     /// applied state.
     async fn watch_events(
         &self,

@@ -172,7 +172,7 @@ impl StreamState {
     }
 }
 
-/// A service without endpoints.
+/// Builds a load balancer service with this name and no endpoints.
 fn empty_service(name: &str) -> Service {
     Service {
         name: name.to_owned(),

@@ -56,7 +56,7 @@ struct Backend<'a> {
     settings: &'a Haproxy,
     name: &'a str,
     weights: WeightSource,
-    /// Whether `send-proxy-v2` is appended to `options` for servers that the fleet adds.
+    /// Whether `send-proxy-v2` is appended to `options` for servers that the cluster adds.
     sends_proxy_header: bool,
 }
 

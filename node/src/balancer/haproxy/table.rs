@@ -29,7 +29,7 @@ pub(super) struct Server {
 /// Admin state bits for maintenance: forced, inherited, set by the resolver, set by a host name change. 0x04 only means
 /// that the server is disabled in the configuration file, and stays set after it becomes ready.
 const MAINT: u32 = 0x01 | 0x02 | 0x20 | 0x40;
-/// Admin state bits for draining: forced, inherited.
+/// The bits of HAProxy's `srv_admin_state` that mean that a server is draining, whether forced or inherited.
 const DRAIN: u32 = 0x08 | 0x10;
 
 impl Server {

@@ -19,7 +19,7 @@ use crate::security::Credentials;
 /// An ACME account that is ready to send requests.
 #[derive(Clone)]
 pub(super) struct AccountSession {
-    /// The fleet's ACME issuer settings at the time when the ACME account was loaded or created.
+    /// The cluster's ACME issuer settings at the time when the ACME account was loaded or created.
     issuer: Arc<Issuer>,
     pub(super) account: Account,
     stored: StoredAccount,

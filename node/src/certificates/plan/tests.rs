@@ -32,7 +32,8 @@ fn open_order() -> Order {
     Order { open: Some(open), ..Order::default() }
 }
 
-/// A certificate planning test case: a fleet whose certificates were all stored at time zero of the fleet clock.
+/// A certificate planning test case: a cluster whose certificates were all stored at time zero of the monotonic cluster
+/// clock.
 #[derive(Default)]
 struct Case {
     fleet: Fleet,

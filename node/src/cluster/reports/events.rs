@@ -29,8 +29,8 @@ const EVENTS_MAX: usize = 256;
 pub(super) struct EventDetector {
     pub(super) pending: Vec<Transition>,
     last_event_at: BTreeMap<(NodeId, AppName), Instant>,
-    /// For each generation whose change event is delayed by rate limiting, the earlier report against which the node's
-    /// next report is compared.
+    /// For each config generation whose change event is delayed by rate limiting, the earlier report against which the
+    /// node's next report is compared.
     deferred: BTreeMap<(NodeId, Key), Arc<GenerationReport>>,
 }
 

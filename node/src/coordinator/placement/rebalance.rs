@@ -15,11 +15,11 @@ use imbl::OrdMap;
 
 use super::{LivenessSets, NodeRanker, PortLoads, is_eligible};
 
-/// Maximum number of apps that rebalancing moves between nodes at the same time, so that a large part of the fleet does
-/// not drain at once.
+/// Maximum number of apps that rebalancing moves between nodes at the same time, so that a large part of the cluster
+/// does not drain at once.
 const MOVES_MAX: usize = 16;
 
-/// Returns the moves of apps between nodes that rebalance the fleet; none while an earlier move is in progress. Moves
+/// Returns the moves of apps between nodes that rebalance the cluster; none while an earlier move is in progress. Moves
 /// that improve the balance most are chosen first, which avoids unnecessary moves.
 pub(crate) fn rebalance(fleet: &Fleet, nodes: LivenessSets<'_>) -> Vec<Transition> {
     let mut loads = PortLoads::of(fleet);

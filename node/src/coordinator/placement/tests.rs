@@ -7,8 +7,8 @@ use proptest::{collection::vec, prelude::*};
 use super::*;
 use crate::coordinator::plan::testing::member;
 
-/// Builds a fleet from lines of the form `id zone`, each optionally followed by `region=`, `label=`, `cordoned`,
-/// `draining`, `left` or `load=`.
+/// Builds a cluster state from lines of the form `id zone`, each optionally followed by `region=`, `label=`,
+/// `cordoned`, `draining`, `left` or `load=`.
 fn fleet(nodes: &[&str]) -> Fleet {
     let mut fleet = Fleet::default();
     for line in nodes {
@@ -162,7 +162,7 @@ proptest! {
     }
 }
 
-/// A fleet of single-port apps that were placed one after another and are all serving.
+/// A cluster state with single-port apps that were placed one after another and are all serving.
 struct TestFleet {
     fleet: Fleet,
     live: BTreeSet<NodeId>,

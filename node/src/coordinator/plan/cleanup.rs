@@ -164,8 +164,8 @@ pub(super) fn reallocate_ports(view: &AppView<'_>, plan: &mut Plan) {
     }
 }
 
-/// Returns the ports that block a generation because another process has bound them; `None` if there are none, or no
-/// replacements are available.
+/// Returns the ports that block a config generation because another process has bound them; `None` if there are none,
+/// or no replacements are available.
 pub(super) fn replaceable_ports(view: &AppView<'_>, entry: &DesiredState<'_>) -> Option<Vec<u16>> {
     let report = view.report(entry.node, entry.generation)?;
     let is_rejected = report.readiness == Readiness::Rejected && !report.taken_ports.is_empty();
@@ -176,8 +176,8 @@ pub(super) fn replaceable_ports(view: &AppView<'_>, entry: &DesiredState<'_>) ->
     other.is_ok().then(|| report.taken_ports.clone())
 }
 
-/// Withdraws a generation from a node. A serving generation stays until another node serves the app, unless no other
-/// node is eligible.
+/// Withdraws a config generation from a node. A serving generation stays until another node serves the app, unless no
+/// other node is eligible.
 fn withdraw(view: &AppView<'_>, entry: &DesiredState<'_>, wanted: &BTreeSet<NodeId>, plan: &mut Plan) {
     match entry.assignment.desired {
         Desired::Prepare => plan.commands.push(assign(view, entry, Desired::Remove)),
@@ -215,7 +215,7 @@ fn place_missing(view: &AppView<'_>, serving: GenerationId, wanted: &BTreeSet<No
     }
 }
 
-/// Whether the plan already contains the next step of removing a generation from a node.
+/// Whether the plan already contains the next step of removing a config generation from a node.
 fn is_removal_planned(
     view: &AppView<'_>,
     plan: &Plan,

@@ -160,8 +160,8 @@ pub(super) fn summarize(window: &BakeWindow, from: GenerationId) -> String {
     }
 }
 
-/// Whether the new generation's failure rate exceeds the old generation's by more than the policy's `error_percent`,
-/// computed with integers.
+/// Whether the new config generation's failure rate exceeds the old generation's by more than the policy's
+/// `error_percent`, computed with integers.
 fn exceeds(policy: &AbortOn, bad: u64, requests: u64, old_bad: u64, old_requests: u64) -> bool {
     let n = u128::from(requests.max(policy.min_requests.into()));
     let (old_bad, total) =

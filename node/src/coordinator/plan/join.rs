@@ -15,7 +15,7 @@ use flotilla_spec::{AppSpec, Replicas};
 use super::{AppView, Plan, WaitReason};
 use crate::coordinator::placement::{self, LivenessSets};
 
-/// The next step for a node that should have a generation and does not: a transition, or the reason to wait.
+/// The next step for a node that should have a config generation and does not: a transition, or the reason to wait.
 pub(super) struct Join {
     node: NodeId,
     generation: GenerationId,
@@ -113,7 +113,7 @@ fn missing_nodes(
     added
 }
 
-/// Checks that the generation can be assigned to the node now.
+/// Checks that the config generation can be assigned to the node now.
 fn check_assignable(
     view: &AppView<'_>,
     node: NodeId,

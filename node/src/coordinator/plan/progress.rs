@@ -225,7 +225,7 @@ impl ActiveRollout<'_> {
         }
     }
 
-    /// Whether a rejected generation is about to be tried again with other ports.
+    /// Whether a rejected config generation is about to be tried again with other ports.
     fn will_reallocate_ports(&self, node: NodeId) -> bool {
         let entry = |entry: &&DesiredState<'_>| entry.node == node && entry.generation == self.generation;
         let entry = self.view.assigned.iter().find(entry);
@@ -420,7 +420,7 @@ impl ActiveRollout<'_> {
         }
     }
 
-    /// Chooses the nodes that shift traffic to the new generation now, and the percentage that they shift.
+    /// Chooses the nodes that shift traffic to the new config generation now, and the percentage that they shift.
     fn shift(
         &self,
         may_shift: &[NodeId],
@@ -482,8 +482,8 @@ impl ActiveRollout<'_> {
         }
     }
 
-    /// Shifts traffic to the new generation on the canary nodes first, through all percentage steps, and then on the
-    /// other nodes, `max_parallel` at a time.
+    /// Shifts traffic to the new config generation on the canary nodes first, through all percentage steps, and then on
+    /// the other nodes, `max_parallel` at a time.
     fn shift_in_waves(
         &self,
         may_shift: &[NodeId],

@@ -31,7 +31,7 @@ use crate::{
 const SEEDS: u64 = 300;
 const REPORT_TIMEOUT: Duration = Duration::from_millis(1500);
 const FAULT_STEPS: u32 = 120;
-/// Maximum number of fault-free steps, one second each, for the fleet to converge: several times the sum of an app's
+/// Maximum number of fault-free steps, one second each, for the cluster to converge: several times the sum of an app's
 /// deadlines.
 const RECOVERY_STEPS: u32 = 600;
 const APPS: [&str; 3] = ["one", "two", "three"];
@@ -77,7 +77,7 @@ struct Node {
     up: bool,
     /// Whether the node is partitioned from the others: it keeps serving, but its reports do not arrive.
     partitioned: bool,
-    /// The simulated node's copy of the fleet state, as of the last log entry that it has applied.
+    /// The simulated node's copy of the cluster state, as of the last log entry that it has applied.
     fleet: Fleet,
     proxy: FakeProxy,
 }
@@ -341,7 +341,7 @@ impl Simulation {
         self.reports.insert(id, (since, now, observed));
     }
 
-    /// Heals all faults and runs until the fleet has converged.
+    /// Heals all faults and runs until the cluster has converged.
     fn heal_and_converge(&mut self) {
         self.trace(|| "all faults are healed".to_owned());
         for node in self.nodes.values_mut() {

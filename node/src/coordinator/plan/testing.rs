@@ -63,8 +63,8 @@ pub(crate) fn spec(app: &str, listen: &str, tables: &str) -> AppSpec {
     AppSpec::from_json(json.as_bytes()).unwrap_or_else(|err| panic!("{json}: {err}"))
 }
 
-/// Returns the report on a generation from a healthy node that has applied the assignment; `None` if it has removed the
-/// generation.
+/// Returns the report on a config generation from a healthy node that has applied the assignment; `None` if it has
+/// removed the generation.
 pub(crate) fn expected_report(
     fleet: &Fleet,
     node: NodeId,

@@ -309,7 +309,7 @@ impl Scenario {
         node.generations.insert(key, Arc::new(report));
     }
 
-    /// Adds to the counters of a generation on a node.
+    /// Adds to the counters of a config generation on a node.
     fn traffic(&mut self, name: &str, generation: &str, settings: &[&str]) {
         let (id, key) = (self.node(name), self.key(generation));
         let stats = self.nodes.get_mut(&id).unwrap().stats.entry(key).or_default();

@@ -16,7 +16,7 @@ pub(crate) struct WaitStatus {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum WaitReason {
     Down,
-    /// The node went down while shifting traffic to the new generation, possibly because of that generation.
+    /// The node went down while shifting traffic to the new config generation, possibly because of that generation.
     DownDuringShift {
         left: Duration,
     },
@@ -25,11 +25,11 @@ pub(crate) enum WaitReason {
     Preparing {
         detail: String,
     },
-    /// The digest of the spec that the node compiled differs from the fleet's.
+    /// The digest of the spec that the node compiled differs from that in the cluster state.
     SpecMismatch,
     /// All nodes of the rollout must be ready before the first one shifts traffic to the new generation.
     OthersNotReady,
-    /// The limit on nodes that shift traffic to the new generation at the same time has been reached.
+    /// The limit on nodes that shift traffic to the new config generation at the same time has been reached.
     WaveFull,
     /// The node waits because the rollout has not finished on the canary nodes yet.
     Canaries,
@@ -87,12 +87,12 @@ pub(crate) enum WaitReason {
         in_use: u64,
         left: Duration,
     },
-    /// The generation's successor does not serve on the node yet.
+    /// The config generation's successor does not serve on the node yet.
     StillServing,
     Removing {
         in_use: u64,
     },
-    /// The node keeps the generation until the node that replaces it serves the app.
+    /// The node keeps the config generation until the node that replaces it serves the app.
     AwaitingReplacement,
     /// The node joins the rollout once the stable generation is healthy on it.
     StableFirst,

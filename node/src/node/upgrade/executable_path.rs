@@ -9,7 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// How a process was started.
+/// How a process was invoked, from which the path of its executable is determined for an upgrade.
 struct Invocation {
     /// The command by which the process was started (`argv[0]`).
     command: PathBuf,

@@ -155,7 +155,8 @@ impl OldProcess {
     }
 }
 
-/// Prepares the served generations with a temporary agent, whose desired state is to prepare everything and serve nothing.
+/// Prepares the served config generations with a temporary agent, whose desired state is to prepare everything and
+/// serve nothing.
 async fn warm_up(
     me: NodeId,
     fleet: &Fleet,
@@ -194,7 +195,7 @@ fn build_state(node: NodeId, fleet: Fleet, config: &Config) -> LastKnownGood {
     LastKnownGood { identity, fleet: Arc::new(fleet) }
 }
 
-/// Returns the generations that are healthy in the old process, but not yet ready in this one.
+/// Returns the config generations that are healthy in the old process, but not yet ready in this one.
 fn pending_generations(running: &RunningState, healthy: &BTreeSet<&str>) -> anyhow::Result<Vec<String>> {
     let mut waiting = Vec::new();
     let mut known = BTreeSet::new();
@@ -218,7 +219,7 @@ fn pending_generations(running: &RunningState, healthy: &BTreeSet<&str>) -> anyh
     Ok(waiting)
 }
 
-/// Returns a copy of the fleet state in which this node only prepares the generations that it should serve.
+/// Returns a copy of the cluster state in which this node only prepares the config generations that it should serve.
 fn prepare_only(fleet: &Fleet, me: NodeId) -> Fleet {
     let mut fleet = fleet.clone();
     // Ports for ACME challenges are opened by the agent that serves, which also closes them again.

@@ -19,9 +19,9 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// Maximum number of file descriptors in one message; the kernel allows at most 253.
 const FDS_PER_MESSAGE: usize = 128;
-/// Maximum length of a JSON line, in bytes. That is far more than needed, because the fleet state is sent separately.
+/// Maximum length of a JSON line, in bytes. That is far more than needed, because the cluster state is sent separately.
 const LINE_BYTES_MAX: usize = 4 << 20;
-/// Maximum size of an encoded fleet state, in bytes. A fleet of 10,000 apps takes tens of megabytes.
+/// Maximum size of an encoded cluster state, in bytes. A cluster of 10,000 apps takes tens of megabytes.
 const FLEET_BYTES_MAX: usize = 1 << 30;
 
 /// The first message that the old process sends to the new one in a binary upgrade.
@@ -31,11 +31,11 @@ pub(super) struct Hello {
     pub(super) version: String,
     /// Id of the node; 0 if it belongs to no cluster.
     pub(super) node: u64,
-    /// Size in bytes of the served fleet state, which follows in the snapshot encoding.
+    /// Size in bytes of the served cluster state, which follows in the snapshot encoding.
     pub(super) fleet_bytes: usize,
     /// Number of traffic threads, which is also the number of sockets of each port.
     pub(super) workers: usize,
-    /// The healthy generations, as `APP/GENERATION`. They must also become ready in the new process.
+    /// The healthy config generations, as `APP/GENERATION`. They must also become ready in the new process.
     pub(super) well: Vec<String>,
     /// Process id of the supervisor, which outlives the other processes and forwards signals; 0 if there is none.
     pub(super) keeper: i32,
@@ -47,9 +47,9 @@ pub(super) struct Hello {
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum ChildMessage {
-    /// The new process supports the store format, and starts to prepare the served generations.
+    /// The new process supports the store format, and starts to prepare the served config generations.
     Understands { version: String },
-    /// The new process of a binary upgrade has prepared all generations and is ready to take over.
+    /// The new process of a binary upgrade has prepared all config generations and is ready to take over.
     Ready,
     /// The new process has the store and the sockets, and is serving traffic.
     Serves,
@@ -63,7 +63,7 @@ pub(super) enum ChildMessage {
 pub(super) struct Handoff {
     /// The node's current id, as in [`Hello`].
     pub(super) node: u64,
-    /// Size in bytes of the fleet state that the node served last. The state follows, before the sockets.
+    /// Size in bytes of the cluster state that the node served last. The state follows, before the sockets.
     pub(super) fleet_bytes: usize,
     /// Listening addresses of apps, each with its number of sockets. Their file descriptors are passed in this order.
     pub(super) apps: Vec<(IpAddr, u16, usize)>,

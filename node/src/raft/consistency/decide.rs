@@ -36,7 +36,7 @@ pub(crate) struct LocalNode {
     pub(crate) leader: Option<NodeId>,
     /// Whether the cluster has no other member.
     pub(crate) is_only_member: bool,
-    /// Whether the store has just been opened.
+    /// Whether the node is starting and has only just opened its Raft store.
     pub(crate) is_starting: bool,
 }
 
@@ -106,7 +106,7 @@ pub(crate) enum ClusterRelation {
     Sibling,
 }
 
-/// The status of this node's id according to a peer.
+/// The membership status that a peer reports for this node's id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum MembershipStatus {
     #[default]
@@ -139,7 +139,7 @@ pub(crate) enum Participation {
 pub(crate) struct Decision {
     pub(crate) action: Action,
     pub(crate) is_stale: bool,
-    /// Whether user changes are rejected.
+    /// Whether this node rejects changes from users.
     pub(crate) is_read_only: bool,
     /// Whether this node has acknowledged writes that a recovered cluster lacks, and so will not join that cluster
     /// automatically.

@@ -18,7 +18,7 @@ const WATCH_CHANNELS: u8 = 8;
 pub(crate) enum PeerChannel {
     /// Small messages between members: heartbeats, votes, and most log entries and reports.
     Control,
-    /// Large messages between members, and snapshots.
+    /// The connection for snapshots and other large messages between members.
     Bulk,
     /// The connection for user RPCs that are forwarded to a peer and finish without being cancelled, unlike watch
     /// streams.

@@ -79,7 +79,7 @@ pub(crate) struct PeerConnection {
 /// A large append that is being sent to the peer in the background. Dropping it cancels the request.
 struct InflightAppend {
     vote: Vote<NodeId>,
-    /// The log entry that precedes the first one sent.
+    /// The id of the log entry just before the first entry of this AppendEntries request.
     prev_log_id: LogId,
     last_log_id: LogId,
     task: JoinSet<Result<AppendResponse, Unreachable>>,
@@ -109,7 +109,7 @@ impl PeerConnection {
         Ok(peer_client(channel.map_err(|err| Unreachable::new(&err))?))
     }
 
-    /// Converts `rpc` to a request without entries.
+    /// Converts the AppendEntries request `rpc` to a heartbeat, which is the same request without entries.
     fn heartbeat(&self, rpc: &AppendRequest) -> v1::AppendEntriesRequest {
         v1::AppendEntriesRequest {
             envelope: self.peers.envelope(self.target),

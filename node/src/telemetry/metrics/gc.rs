@@ -51,10 +51,10 @@ pub(super) async fn run(exporter: &Exporter, proxy: &Proxy, fleet: impl Fn() -> 
 /// The label values that still exist for one app, which decide the series to keep. Performs no I/O.
 #[derive(Debug, Default)]
 struct LiveLabels {
-    /// Whether the app is in the fleet or still runs on this node.
+    /// Whether the app is in the cluster or still runs on this node.
     app_exists: bool,
     is_scaled: bool,
-    /// The highest `metrics.detail` level among the app's running generations.
+    /// The highest `metrics.detail` level among the app's running config generations.
     detail: MetricsDetail,
     /// The values of each metric label that are still in use for the app.
     values: BTreeMap<&'static str, BTreeSet<String>>,

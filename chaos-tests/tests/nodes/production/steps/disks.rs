@@ -10,7 +10,7 @@ use crate::production::{
     shell::sh,
 };
 
-/// The disk fills up while the node runs.
+/// Test step: fills the leader's disk while the node runs.
 pub(super) async fn full(deployment: &mut Deployment) {
     let index = deployment.choose(Role::Leader).await;
     let junk = format!("{}/junk", deployment.nodes[index].disk());
@@ -35,7 +35,7 @@ pub(super) async fn read_only(deployment: &mut Deployment) {
     deployment.nodes[index].state = State::Up;
 }
 
-/// The Raft log is overwritten with random bytes.
+/// Test step: stops a follower and overwrites its Raft log with random bytes.
 pub(super) async fn damaged(deployment: &mut Deployment) {
     let index = deployment.choose(Role::Follower).await;
     deployment.nodes[index].stop().await;

@@ -71,7 +71,7 @@ impl Wake for WakeFlag {
     }
 }
 
-/// The task that serves one stream.
+/// The simulated task that serves one HTTP/2 stream in a fuzz run.
 pub(crate) struct Task {
     pub(crate) stream_id: u32,
     pub(crate) slot: usize,

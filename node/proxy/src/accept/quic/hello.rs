@@ -39,7 +39,7 @@ pub(crate) struct ConfigSelector {
     pub(crate) split_key: SplitKey,
     /// The address that the client has sent its packets to.
     pub(crate) local: Option<IpAddr>,
-    /// Random bits for choosing between two generations in a traffic split.
+    /// Random bits for choosing between two config generations in a traffic split.
     pub(crate) random: u64,
     pub(crate) initial_crypto: Arc<QuicServerConfig>,
 }

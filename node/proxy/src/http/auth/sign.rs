@@ -38,8 +38,8 @@ pub trait Sign: Send + Sync {
 pub struct Signers(BTreeMap<String, Arc<dyn Sign>>);
 
 impl Signers {
-    /// Adds a signer under a name. If the name is taken, the new signer replaces the old one in generations that are
-    /// prepared from now on.
+    /// Adds a signer under a name. If the name is taken, the new signer replaces the old one in config generations that
+    /// are prepared from now on.
     pub fn register(&mut self, name: impl Into<String>, signer: impl Sign + 'static) {
         self.0.insert(name.into(), Arc::new(signer));
     }

@@ -40,7 +40,7 @@ pub(crate) struct RequestInfo {
 pub(super) struct ContextState {
     pub(super) request: Head,
     pub(super) response: Option<Head>,
-    /// The trailers, indexed by [`Direction`].
+    /// The trailers of the request and of the response, indexed by [`Direction`].
     pub(super) trailers: [Pairs; 2],
     /// Whether the headers can still be changed, indexed by [`Direction`].
     pub(super) is_mutable: [bool; 2],

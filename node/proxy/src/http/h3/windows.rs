@@ -180,7 +180,7 @@ impl WindowShare {
         windows.adjust_receive_window(read);
     }
 
-    /// Records that the response has reached `total` bytes.
+    /// Updates the HTTP/3 flow-control accounting after `total` bytes of the response have been written.
     pub(super) fn on_written(&mut self, total: u64) {
         if total - self.written < STEP_BYTES {
             return;

@@ -121,7 +121,7 @@ impl ClientInfo {
         self.is_secure
     }
 
-    /// The key that assigns a request to one of two generations while traffic is split between them.
+    /// The key that assigns a request to one of two config generations while traffic is split between them.
     pub(crate) fn split_key(&self) -> SplitKey {
         SplitKey {
             address: SocketAddr::new(self.ip, self.peer.port),

@@ -15,7 +15,7 @@ const MAX_FORWARDS: &str = "Max-Forwards";
 /// The name of the header that lists the proxies a request has passed through, for loop detection. `Via` would work
 /// too, but nginx disables compression for requests with it.
 const CDN_LOOP: &str = "CDN-Loop";
-/// This proxy's identifier in `CDN-Loop`. It is the same for all fleets, because a loop may pass through any of them.
+/// This proxy's identifier in `CDN-Loop`. It is the same for all clusters, because a loop may pass through any of them.
 const CDN_ID: &[u8] = b"flotilla";
 /// Number of earlier Flotilla hops at which a request counts as a loop. No real deployment chains that many.
 const HOPS_MAX: usize = 10;

@@ -61,13 +61,14 @@ pub(super) struct SharedState {
     active_requests: u32,
     /// Number of request bodies that are blocked by backpressure from the endpoint.
     blocked_bodies: usize,
-    /// Since when no blocked body has made progress; `None` if one just has, or if none is blocked.
+    /// When request bodies that are blocked by flow control stopped making progress; `None` if none is blocked, or if
+    /// one has just made progress.
     stalled_since: Option<Instant>,
     /// When the endpoint last refused a stream below its advertised stream limit.
     refused_at: Option<Instant>,
-    /// Whether the endpoint speaks HTTP/2; `None` until that is known.
+    /// Whether the endpoint supports HTTP/2; `None` until that is known.
     speaks_h2: Option<bool>,
-    /// The waker of the request that waits to learn whether the endpoint speaks HTTP/2.
+    /// The waker of the request that waits until it is known whether the endpoint supports HTTP/2.
     detect_waker: Option<Waker>,
 }
 
@@ -187,7 +188,7 @@ impl SharedState {
         }
     }
 
-    /// Records that a request has ended.
+    /// Records that one request on this upstream HTTP/2 connection has ended.
     pub(super) fn release(&mut self) {
         self.active_requests -= 1;
         self.wake_if_finished();
@@ -205,13 +206,13 @@ impl SharedState {
         }
     }
 
-    /// Records whether the endpoint speaks HTTP/2, unless that is already known.
+    /// Records whether the endpoint supports HTTP/2, unless that is already known.
     fn set_speaks_h2(&mut self, speaks_h2: bool) {
         self.speaks_h2.get_or_insert(speaks_h2);
         self.detect_waker.take().into_iter().for_each(Waker::wake);
     }
 
-    /// Aborts all requests.
+    /// Aborts all requests that are in flight on this upstream HTTP/2 connection.
     fn abort_streams(&mut self) {
         // A server that closes without reading the whole preface resets the connection, which may destroy its HTTP/1
         // response (RFC 9112 §9.6).

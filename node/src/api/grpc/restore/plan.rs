@@ -28,7 +28,7 @@ const CHANGE_BYTES: usize = 512 << 10;
 
 #[derive(Debug, Default)]
 pub(super) struct Plan {
-    /// The fleet changes that restore the backup, in the order in which they must be applied.
+    /// The cluster state changes that restore the backup, in the order in which they must be applied.
     pub(super) changes: Vec<Change>,
     pub(super) apps: Vec<AppChanged>,
     pub(super) balancers: Vec<String>,
@@ -44,7 +44,7 @@ pub(super) struct Plan {
     pub(super) warnings: Vec<RestoreIssue>,
     /// Whether some items are not restored because the backup's data encryption key is not available.
     pub(super) has_undecrypted: bool,
-    /// Apps that exist in the fleet but not in the backup. They are left unchanged.
+    /// Apps that exist in the cluster but not in the backup. They are left unchanged.
     pub(super) kept: Vec<AppName>,
 }
 
@@ -80,7 +80,7 @@ pub(super) fn version_of<'a>(backup: &'a Fleet, app: &'a App) -> RestoredVersion
     }
 }
 
-/// The current time on the fleet's own clock, which differs between clusters, and on the wall clock.
+/// The current time on the cluster's monotonic clock, which differs between clusters, and on the wall clock.
 #[derive(Clone, Copy)]
 pub(super) struct Clocks {
     pub(super) fleet: Timestamp,
@@ -118,7 +118,7 @@ pub(super) fn supports_history(fleet: &Fleet) -> bool {
 }
 
 struct RestorePlanner<'a> {
-    /// A working copy of the fleet state, with the restore changes planned so far applied.
+    /// A working copy of the cluster state, with the restore changes planned so far applied.
     fleet: Fleet,
     backup: &'a Fleet,
     keyring: &'a Keyring,
@@ -223,7 +223,7 @@ impl RestorePlanner<'_> {
         }
     }
 
-    /// Restores the scale and the target overrides of an app that the fleet has. A target override that was set since
+    /// Restores the scale and the target overrides of an app that the cluster has. A target override that was set since
     /// the backup is kept: an old file must not send traffic to a server that is under repair.
     fn restore_overrides(&mut self, saved: &App) {
         let app = &saved.spec.name;
@@ -307,7 +307,7 @@ impl RestorePlanner<'_> {
         Ok(())
     }
 
-    /// Applies a change to the working copy of the fleet state, and adds it to the restore plan if it is accepted.
+    /// Applies a change to the working copy of the cluster state, and adds it to the restore plan if it is accepted.
     fn attempt(&mut self, change: Change) -> Result<Reply, String> {
         let command = Command { request: None, time: self.now.fleet, change };
         self.fleet.check_supported(&command.change).map_err(|error| error.to_string())?;

@@ -22,7 +22,7 @@ pub(super) enum Usage {
     Busy,
 }
 
-/// The id and the state of a connection.
+/// An upstream connection that is reserved for one client: its id, its authentication status and its current use.
 pub(super) type Candidate = (u64, AuthStatus, Usage);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
