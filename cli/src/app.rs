@@ -3,6 +3,7 @@
 pub(crate) mod apply;
 mod delete;
 mod describe;
+mod explain;
 pub(crate) mod failed_apply;
 pub(crate) mod get;
 mod history;
@@ -33,6 +34,7 @@ pub(crate) enum AppCommand {
     Convert(convert::Args),
     Apply(apply::Args),
     Plan(plan::Args),
+    Explain(explain::Args),
     List(list::Args),
     Describe(describe::Args),
     History(history::Args),
@@ -50,6 +52,7 @@ pub(crate) fn run(command: AppCommand, globals: &GlobalArgs) -> Result<Exit, Fai
         AppCommand::Convert(args) => convert::run(&args, globals),
         AppCommand::Apply(args) => globals.block_on(apply::run(args, globals)),
         AppCommand::Plan(args) => globals.block_on(plan::run(args, globals)),
+        AppCommand::Explain(args) => globals.block_on(explain::run(args, globals)),
         AppCommand::List(args) => globals.block_on(list::run(args, globals)),
         AppCommand::Describe(args) => globals.block_on(describe::run(args, globals)),
         AppCommand::History(args) => globals.block_on(history::run(args, globals)),

@@ -30,6 +30,7 @@ mod coordinator;
 mod api;
 
 mod compat;
+mod explain;
 mod node;
 mod standalone;
 
@@ -53,6 +54,7 @@ pub use config::{
     check::{CheckReport, check},
     log_filter::log_filter,
 };
+pub use explain::explain;
 /// The data plane, with the types needed to implement layers, signers and load balancing strategies.
 pub use flotilla_proxy as proxy;
 pub use flotilla_proxy::Extensions;

@@ -9,7 +9,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use flotilla_proxy::{PrepareError, Proxy, ProxyConfig, Resolution, TargetStatus, config::FilterModule};
+use flotilla_proxy::{
+    PrepareError, Proxy, ProxyConfig, Resolution, TargetStatus,
+    config::{FilterModule, StickyKey},
+};
 use flotilla_raft_store::GenerationId;
 use flotilla_spec::{AppName, AppSpec, Filter, ModuleDigest, Modules, Protocol};
 
@@ -68,10 +71,16 @@ impl Standalone {
         proxy.allow_mixed_port_settings();
         // Without a cluster there are no stored secrets.
         let secrets = certificates.clone();
+        // Sticky sessions survive a restart if the machine has an id. Only a hash of it is used, as machine-id(5) asks.
+        let sticky_key = StickyKey::default();
+        if let Some(id) = std::fs::read("/etc/machine-id").ok().filter(|id| id.len() >= 32) {
+            sticky_key.derive_from(&id);
+        }
         let settings = NodeSettings {
             traffic_address: None,
             certificates,
             store: Default::default(),
+            sticky_key,
             secrets,
             logs,
             node: "".into(),

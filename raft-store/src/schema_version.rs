@@ -97,6 +97,11 @@ pub const FIELDS: &[(&str, Option<&str>, SchemaVersion)] = &[
     ("route.cors", None, SchemaVersion::V0_3),
     ("route.compression", None, SchemaVersion::V0_3),
     ("route.log", None, SchemaVersion::V0_3),
+    ("route.filter", None, SchemaVersion::V0_3),
+    ("filter.enabled", None, SchemaVersion::V0_3),
+    ("listen.pool", None, SchemaVersion::V0_3),
+    ("balance.sticky_cookie", None, SchemaVersion::V0_3),
+    ("limits.buffer_requests", None, SchemaVersion::V0_3),
     ("route.rewrite.reverse", None, SchemaVersion::V0_3),
     // In version 0.1 an absent field means 30 s, so its members cannot distinguish the two.
     ("timeouts.response_header", Some("30s"), SchemaVersion::V0_2),
@@ -386,7 +391,9 @@ fn required_by_values(spec: &AppSpec) -> Option<RequiredVersion> {
         values
             .find_map(|values| placeholders.iter().copied().find(|placeholder| values.contains(placeholder)))
     };
-    if let Some(placeholder) = used(&flotilla_spec::CLIENT_CERT_PLACEHOLDERS) {
+    if let Some(placeholder) = used(&flotilla_spec::CLIENT_CERT_PLACEHOLDERS)
+        .or_else(|| used(&flotilla_spec::CONNECTION_PLACEHOLDERS))
+    {
         return Some(RequiredVersion {
             since: SchemaVersion::V0_3,
             feature: format!("`{placeholder}` in a header"),
@@ -405,7 +412,7 @@ fn required_by_values(spec: &AppSpec) -> Option<RequiredVersion> {
     Some(RequiredVersion { since: SchemaVersion::V0_2, feature: format!("`{source}:` targets") })
 }
 
-/// Describes a value in a route, a pool or the health check that versions before 0.3 do not support, if there is one.
+/// Describes a value in a route, a pool, a listener or the health check that versions before 0.3 do not support, if there is one.
 fn new_route_or_pool_value(spec: &AppSpec) -> Option<&'static str> {
     let any_route = |has: fn(&Route) -> bool| spec.route.iter().any(has);
     let uses_claim = |route: &Route| {
@@ -415,6 +422,10 @@ fn new_route_or_pool_value(spec: &AppSpec) -> Option<&'static str> {
     [
         (spec.pool.values().any(Pool::has_overrides), "settings on a pool"),
         (spec.check.kind == CheckKind::Http && !spec.check.body.is_empty(), "`body` in an HTTP check"),
+        (
+            spec.listen.iter().flat_map(|listen| &listen.hosts).any(|host| host.contains('/')),
+            "a path prefix in `hosts`",
+        ),
         (any_route(|route| route.name.is_empty()), "routes without a name"),
         (any_route(|route| !route.matches.other_path_prefixes.is_empty()), "a list in `path_prefix`"),
         (any_route(Route::uses_capture_groups), "capture groups of `path_regex`"),

@@ -9,7 +9,7 @@ const UNLAYERED: &str = "bench_support compat failpoints fuzz lib simulated";
 
 #[test]
 fn the_node_is_layered() {
-    let layers = "host config telemetry error security raft cluster certificates balancer agent coordinator api standalone node";
+    let layers = "host config telemetry error security raft cluster certificates balancer agent coordinator api explain standalone node";
     check("node/src", &layers.split(' ').collect::<Vec<_>>());
 }
 
@@ -34,7 +34,7 @@ fn the_proxy_is_layered() {
             "generation http port tcp udp worker",
             "accept",
             "event_loop",
-            "control hot_restart proxy traffic_shift",
+            "control explain hot_restart proxy traffic_shift",
         ],
     );
 }

@@ -92,7 +92,7 @@ pub(crate) fn print_file(specs: &[AppSpec], globals: &GlobalArgs) -> Result<(), 
 }
 
 /// Returns the newest spec. If the last apply failed, prints a warning and returns the serving spec instead.
-fn current_spec<'a>(globals: &GlobalArgs, description: &'a AppDescription) -> &'a [u8] {
+pub(super) fn current_spec<'a>(globals: &GlobalArgs, description: &'a AppDescription) -> &'a [u8] {
     if let Some(app) = description.app.as_ref().filter(|app| app.failed_apply.is_some()) {
         failed_apply::warn_of_failed_applies(&globals.output, [app]);
         if app.serving != 0 {

@@ -437,6 +437,18 @@ impl Head {
         retain_slots(slots, |slot| !slot.is_named(bytes, name));
     }
 
+    /// Replaces the framing of a message with a `Content-Length`, once its whole body is known.
+    pub fn set_content_length(&mut self, length: u64) {
+        self.retain(|header| {
+            !matches!(header.kind, KnownHeader::ContentLength | KnownHeader::TransferEncoding)
+        });
+        self.add("Content-Length", &[length.to_string().as_bytes()]);
+        let framing = &mut self.framing;
+        (framing.content_length, framing.content_length_count) = (Some(length), 1);
+        framing.present &= !KnownHeader::TransferEncoding.bit();
+        (framing.transfer_encoding_count, framing.has_framed_body) = (0, false);
+    }
+
     /// Appends a header whose value is the concatenation of the parts in `value`.
     pub fn add(&mut self, name: &str, value: &[&[u8]]) {
         let start = self.bytes.len();

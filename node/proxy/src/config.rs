@@ -16,6 +16,7 @@ pub(crate) mod port;
 mod proxy;
 mod retry;
 mod route;
+mod sticky;
 
 pub use access::{
     AccessConfig, ApiKeyConfig, BasicConfig, ForwardAuthConfig, GrpcAuthConfig, JwtAlgorithm, JwtConfig,
@@ -41,6 +42,8 @@ pub use route::{
     EditConfig, MirrorConfig, PathMatch, RedirectConfig, RespondConfig, RewriteConfig, RouteConfig,
     RoutePolicy, RouteTo, SplitConfig, StringMatch, ValueMatch,
 };
+
+pub use sticky::{StickyCookieConfig, StickyKey};
 
 pub use crate::compat::config::*;
 
@@ -76,6 +79,8 @@ pub struct AppConfig {
     pub metrics: MetricsDetail,
     /// WebAssembly filters that requests pass through, in order, before the middleware layers.
     pub filters: Vec<FilterConfig>,
+    /// The names of the filters for requests whose route does not list its own; `None` = all filters.
+    pub default_filters: Option<Vec<String>>,
     /// Names of the [`crate::generation::layers::Layers`] that requests pass through, the outermost first.
     pub layers: Vec<String>,
 }
@@ -126,7 +131,7 @@ impl AppConfig {
             cors: None,
             compression: None,
             error_pages: Vec::new(),
-            filters: Vec::new(),
+            filters: Vec::new(), default_filters: None,
             log: None,
             trace: None,
             metrics: MetricsDetail::App,

@@ -341,11 +341,10 @@ impl ControlState {
                 .map_err(PrepareError::Invalid)?;
         self.auth.extend(policy_state.auth.iter().filter(|auth| auth.has_files()).map(Arc::downgrade));
         app.policy_state = policy_state;
-        let limits = &config.limits;
         let resources = AppResources {
             connection_limit: Arc::clone(&app.connection_limit),
             membership: Arc::clone(&app.membership),
-            concurrency_limits: ConcurrencyLimits::is_configured(limits)
+            concurrency_limits: ConcurrencyLimits::is_configured(config)
                 .then(|| Arc::clone(app.concurrency_limits.get_or_insert_default())),
             policies,
             access_rules,

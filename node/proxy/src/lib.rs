@@ -45,6 +45,7 @@ mod event_loop;
 
 mod compat;
 mod control;
+pub mod explain;
 mod hot_restart;
 mod proxy;
 

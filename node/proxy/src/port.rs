@@ -1,7 +1,7 @@
 //! A port: the apps that share it, and how a connection or request finds its app.
 //!
 //! Most ports belong to one app, which receives all their traffic. Several apps can share a port by host name: the
-//! `Host` header of a request, or the SNI of a TLS ClientHello. [`PortBindings`] is replaced when an app is added or
+//! `Host` header and path prefix of a request, or the SNI of a TLS ClientHello. [`PortBindings`] is replaced when an app is added or
 //! removed, or changes its host names. Switching an app to another generation only swaps the config in its own
 //! [`PortBinding`] and does not affect the other apps.
 
@@ -26,7 +26,11 @@ use crate::{
         split::{self, SplitKey},
         state::{ActiveConfig, TrafficSplit, WorkerConfig},
     },
-    http::{filter, headers::ClientInfo, ip_host},
+    http::{
+        filter,
+        headers::{self, ClientInfo},
+        ip_host,
+    },
     limit::admission::ConnectionLimit,
     net::port_key::PortKey,
     port::{
@@ -45,7 +49,7 @@ pub(crate) mod listener_filters;
 pub(crate) mod tls_client;
 mod virtual_hosts;
 
-pub(crate) use host_table::HostTable;
+pub(crate) use host_table::{AmbiguousPath, HostTable};
 pub(crate) use virtual_hosts::{HostClaim, HostClaims, SharedSettings};
 
 /// Generation that an app serves on a port; `None` until it serves the port for the first time.
@@ -169,7 +173,7 @@ impl PortBindings {
 
     /// Finds the app for a host name as sent by the client (not yet normalized).
     fn for_host(&self, name: Option<&str>) -> Option<&Arc<PortBinding>> {
-        name.and_then(|name| self.hosts.find(name)).or(self.catch_all.as_ref())
+        name.and_then(|name| self.hosts.find_for_handshake(name)).or(self.catch_all.as_ref())
     }
 
     fn for_handshake(&self, name: ServerName<'_>) -> Option<&Arc<PortBinding>> {
@@ -270,13 +274,25 @@ impl LocalPort {
         }
     }
 
-    /// Finds the app for a connection or request with the host name `name`; `None` if there is none.
+    /// Finds the app for a connection with the host name `name`; `None` if there is none.
     pub(crate) fn for_host(self: &Rc<Self>, name: Option<&str>) -> Option<Rc<LocalBinding>> {
         if let Some(exclusive) = self.exclusive() {
             return Some(exclusive);
         }
         let mut cache = self.bindings.borrow_mut();
         Some(self.local_binding(cache.load().as_ref()?.for_host(name)?))
+    }
+
+    /// Finds the app for a request on a shared port, by its host and path; `None` if there is none.
+    pub(crate) fn for_request(
+        self: &Rc<Self>,
+        request: &Head,
+    ) -> Result<Option<Rc<LocalBinding>>, AmbiguousPath> {
+        let mut cache = self.bindings.borrow_mut();
+        let Some(bindings) = cache.load() else { return Ok(None) };
+        let binding = bindings.hosts.find_for_request(headers::host_of(request), request.path())?;
+        let binding = bindings.exclusive.as_ref().or(binding).or(bindings.catch_all.as_ref());
+        Ok(binding.map(|binding| self.local_binding(binding)))
     }
 
     /// Finds the app that handles a TLS handshake; `None` if there is none.

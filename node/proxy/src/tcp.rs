@@ -266,7 +266,7 @@ async fn connect(
             .router
             .route(&RouteRequest::from_server_name(name))
             .and_then(|route| route.pool()),
-        None => local.generation.default_pool,
+        None => config.shared.session_pool,
     };
     let pool = pool.map(|pool| &local.pools[pool]);
     let Some(pool) = pool else { return Err(no_target(&local.metrics)) };

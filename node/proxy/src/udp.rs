@@ -235,7 +235,7 @@ impl Relay {
         let Some(binding) = self.port.first() else { return };
         let config = binding.choose(&worker, connection_info::peer_split_key(&worker, flow.client));
         let (local, client) = (&config.local, flow.client.ip());
-        let pool = local.generation.default_pool.map(|pool| &local.pools[pool]);
+        let pool = config.shared.session_pool.map(|pool| &local.pools[pool]);
         let is_client = !worker.shared.admission.is_balancer(client);
         let mut retry = retry.unwrap_or_default();
         loop {

@@ -45,6 +45,7 @@ mod pool_task;
 mod resolve;
 pub(crate) mod retry;
 mod select;
+pub(crate) mod sticky;
 mod weighted_index;
 pub(crate) mod worker_apps;
 
@@ -87,6 +88,8 @@ pub struct Endpoint {
     pub(crate) stats: Option<Arc<EndpointStats>>,
     /// Whether the endpoint's circuit breaker is half-open.
     pub(crate) is_half_open: bool,
+    /// Whether the endpoint is healthy enough to keep its sticky sessions, whatever its weight.
+    pub(crate) keeps_sessions: bool,
     /// Index of the endpoint's host among the hosts that its target resolves to; set only if that host has both IPv4
     /// and IPv6 addresses.
     pub(crate) dual_stack: Option<u16>,
@@ -96,9 +99,11 @@ pub struct Endpoint {
 
 impl PartialEq for Endpoint {
     fn eq(&self, other: &Self) -> bool {
-        let Self { address, target, weight, stats, is_half_open, dual_stack, down_token } = self;
+        let Self { address, target, weight, stats, is_half_open, keeps_sessions, dual_stack, down_token } =
+            self;
         (address, target, *weight, *is_half_open, *dual_stack)
             == (&other.address, &other.target, other.weight, other.is_half_open, other.dual_stack)
+            && *keeps_sessions == other.keeps_sessions
             && stats.as_ref().map(Arc::as_ptr) == other.stats.as_ref().map(Arc::as_ptr)
             && down_token.as_ref().map(Arc::as_ptr) == other.down_token.as_ref().map(Arc::as_ptr)
     }
@@ -176,6 +181,7 @@ impl Endpoint {
             weight,
             stats: None,
             is_half_open: false,
+            keeps_sessions: false,
             dual_stack: None,
             down_token: None,
         }

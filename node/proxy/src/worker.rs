@@ -115,6 +115,8 @@ pub(crate) struct Worker {
     #[cfg(target_os = "linux")]
     pub(crate) datagrams: Cell<Option<Box<crate::udp::Batch>>>,
     pub(crate) request_buffers: ObjectPool<RequestBuffers>,
+    /// Size of the request bodies that are buffered on this worker, in bytes.
+    pub(crate) buffered_body_bytes: Cell<usize>,
     pub(crate) date: CachedDate,
     pub(crate) mirrors: MirrorLimiter,
     pub(crate) parking: ParkedConnections,
@@ -166,6 +168,7 @@ impl Worker {
             #[cfg(target_os = "linux")]
             datagrams: Cell::default(),
             request_buffers: ObjectPool::default(),
+            buffered_body_bytes: Cell::new(0),
             date: CachedDate::default(),
             mirrors: MirrorLimiter::default(),
             parking: ParkedConnections::default(),

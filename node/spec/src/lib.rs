@@ -23,6 +23,7 @@ mod parse;
 
 // Validation and diagnostics.
 mod diagnostic;
+mod effective_policy;
 mod port_sharing;
 mod secret;
 mod suggestions;
@@ -44,13 +45,17 @@ pub use canonical::MalformedSpec;
 pub use capture_groups::{TextPart, split_at_groups};
 pub use diagnostic::{Diagnostic, explain};
 pub use document::Format;
+pub use effective_policy::{EffectiveSetting, Level};
 pub use encoding::decode_text;
 pub use name::{AppName, InvalidName};
 pub use parse::{
     FileRead, Modules, Source, Specs, conflicts, locate_violation, parse, parse_all, parse_specs,
     parse_with_files,
 };
-pub use port_sharing::{ANY_HOST, HTTP3_TAKES_UDP, claims, conflict, settings_mismatch, tls_mismatch};
+pub use port_sharing::{
+    ANY_HOST, HTTP3_TAKES_UDP, claims, conflict, is_claim_prefix, settings_mismatch, split_claim,
+    tls_mismatch,
+};
 pub use reference::REFERENCE;
 pub use render::{file_to_json, file_to_toml, file_to_yaml, to_toml, to_yaml};
 pub use resource::{Reference, Resource, Usage, resources};

@@ -8,7 +8,10 @@ use std::{
     net::{IpAddr, Ipv6Addr},
 };
 
-use crate::{AppSpec, Check, CheckKind, Cors, Match, Override, Protocol, RedirectHttps, Target, Tls};
+use crate::{
+    AppSpec, Check, CheckKind, Cors, Listen, Match, Override, Pool, Protocol, RedirectHttps, Target, Tls,
+    split_claim,
+};
 
 /// Normalizes a whole spec. For example, `müller.example` becomes `xn--mller-kva.example`, and `get` becomes `GET`.
 pub(crate) fn normalize_spec(spec: &mut AppSpec) {
@@ -16,7 +19,8 @@ pub(crate) fn normalize_spec(spec: &mut AppSpec) {
     let is_udp = spec.is_udp();
     let pool_checks = spec.pool.values_mut().filter_map(|pool| pool.check.as_mut());
     pool_checks.chain([&mut spec.check]).for_each(|check| normalize_check(check, is_udp));
-    spec.listen.iter_mut().flat_map(|listen| &mut listen.hosts).for_each(normalize_host_or_address);
+    spec.listen.iter_mut().flat_map(|listen| &mut listen.hosts).for_each(normalize_claim);
+    expand_same_port_targets(spec);
     let access = spec.route.iter_mut().map(|route| &mut route.access).chain([&mut spec.access]);
     let auth_targets = access.flat_map(|access| {
         let forward = access.forward.as_mut().map(|forward| &mut forward.targets);
@@ -41,6 +45,31 @@ pub(crate) fn normalize_spec(spec: &mut AppSpec) {
             .iter_mut()
             .filter_map(|redirect| redirect.host.as_mut())
             .for_each(normalize_host_or_address);
+    }
+}
+
+/// Replaces targets of the form `HOST:*` with one pool per port, so that each port of a target is checked on its own.
+/// If the app cannot have such targets, they are kept for `validate` to report.
+fn expand_same_port_targets(spec: &mut AppSpec) {
+    let pool_name = |listen: &Listen| format!("port-{}", listen.port);
+    let is_expandable = |listen: &Listen| {
+        listen.protocol != Protocol::Http && listen.port != 0 && !spec.pool.contains_key(&pool_name(listen))
+    };
+    if !spec.targets.iter().any(|target| target.address.ends_with(":*"))
+        || !spec.route.is_empty()
+        || !spec.listen.iter().all(is_expandable)
+    {
+        return;
+    }
+    let targets = mem::take(&mut spec.targets);
+    for listen in spec.listen.iter_mut().filter(|listen| listen.pool.is_none()) {
+        let with_port = |target: &Target| match target.address.strip_suffix(":*") {
+            Some(host) => Target { address: format!("{host}:{}", listen.port), ..target.clone() },
+            None => target.clone(),
+        };
+        let pool = Pool { targets: targets.iter().map(with_port).collect(), ..Pool::default() };
+        spec.pool.insert(pool_name(listen), pool);
+        listen.pool = Some(pool_name(listen));
     }
 }
 
@@ -117,6 +146,13 @@ pub(crate) fn ipv6_host(text: &str) -> Option<String> {
         IpAddr::V4(address) => address.to_string(),
         IpAddr::V6(address) => format!("[{address}]"),
     })
+}
+
+fn normalize_claim(claim: &mut String) {
+    let (host, prefix) = split_claim(claim);
+    let mut host = host.to_owned();
+    normalize_host_or_address(&mut host);
+    *claim = host + prefix;
 }
 
 fn normalize_host_or_address(name: &mut String) {

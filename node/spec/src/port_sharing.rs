@@ -7,12 +7,15 @@ use crate::{AppSpec, Listen, Placement, Protocol, Tls};
 /// The wildcard host of a port's default app, which serves all host names that no other app on the port serves.
 pub const ANY_HOST: &str = "*";
 
+/// Longest path prefix after a host, in bytes.
+const PREFIX_BYTES_MAX: usize = 255;
+
 /// Name of the pool that `targets` defines. It receives all traffic that matches no route.
 pub(crate) const DEFAULT_POOL: &str = "default";
 
 /// Returns the host names that an app claims on a port, in lower case and without a trailing dot. These are the hosts
 /// of `listen`. If it has none, they are the hosts of the routes, provided that every route has some and there is no
-/// default pool. Otherwise the result is [`ANY_HOST`].
+/// default pool. Otherwise the result is [`ANY_HOST`]. A host of `listen` keeps its path prefix, see [`split_claim`].
 pub fn claims(app: &AppSpec, listen: &Listen) -> BTreeSet<String> {
     if !listen.hosts.is_empty() {
         return listen.hosts.iter().map(|host| normalize_host(host)).collect();
@@ -36,9 +39,25 @@ pub fn claims(app: &AppSpec, listen: &Listen) -> BTreeSet<String> {
 pub const HTTP3_TAKES_UDP: &str =
     "HTTP/3 uses the UDP port of the same number: use another port, or remove `http3`";
 
-fn normalize_host(host: &str) -> String {
-    let host = host.to_ascii_lowercase();
-    host.strip_suffix('.').map_or(host.clone(), str::to_owned)
+/// Splits a claim such as `shop.example/api` into its host and its path prefix. The prefix has no trailing slash, so it
+/// is empty for a whole host.
+pub fn split_claim(claim: &str) -> (&str, &str) {
+    let (host, prefix) = claim.split_at(claim.find('/').unwrap_or(claim.len()));
+    (host, prefix.strip_suffix('/').unwrap_or(prefix))
+}
+
+/// Whether a path prefix may follow a host: segments of unreserved characters (RFC 3986 §2.3), which have only one
+/// normalised form. The empty prefix is valid.
+pub fn is_claim_prefix(prefix: &str) -> bool {
+    let is_unreserved = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
+    let is_segment =
+        |segment: &str| !matches!(segment, "" | "." | "..") && segment.bytes().all(is_unreserved);
+    prefix.len() <= PREFIX_BYTES_MAX && prefix.split('/').skip(1).all(is_segment)
+}
+
+fn normalize_host(claim: &str) -> String {
+    let (host, prefix) = split_claim(claim);
+    host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase() + prefix
 }
 
 /// Returns the reason why two apps cannot share a port, not even temporarily while both are updated; `None` if they can.

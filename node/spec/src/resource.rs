@@ -8,8 +8,8 @@ use std::{collections::BTreeMap, fmt};
 use crate::{
     ANY_HOST, Access, ApiKey, AppSpec, Basic, Certificate, CertificateFiles, Check, ErrorPage, ExtAuthz,
     Filter, ForwardAuth, HeaderEdits, Jwt, Listen, Log, LogOutput, Match, ModuleDigest, Placement, Pool,
-    PoolUpstream, Probe, Respond, ResponseHeaders, Route, Target, Tls, UpstreamOptions, UpstreamTls,
-    ValueMatch, Wasm, claims,
+    PoolLimits, PoolUpstream, Probe, Respond, ResponseHeaders, Route, Target, Tls, UpstreamOptions,
+    UpstreamTls, ValueMatch, Wasm, claims,
 };
 
 mod settings;
@@ -28,7 +28,7 @@ pub struct Reference<'a> {
 pub enum Resource<'a> {
     /// A fixed listener port that an app uses. Ports that the fleet assigns are not listed as resources.
     Port(u16),
-    /// A host name or wildcard, in lower case.
+    /// A host name or wildcard in lower case, with its path prefix if it has one.
     Host(String),
     /// The default host of a fixed port: all host names that no other app on the port serves.
     DefaultHost(u16),
@@ -173,6 +173,7 @@ impl<'a> Collector<'a> {
             max_connections: _,
             redirect_https: _,
             answers: _,
+            pool: _,
             socket,
         } = listen;
         settings::socket(socket);
@@ -204,7 +205,9 @@ impl<'a> Collector<'a> {
         if certificate.is_empty() && !acme && !internal {
             let chosen = match is_default_host {
                 true => Resource::AnyCertificate,
-                false => Resource::CertificateOfHosts(hosts.into_iter().collect()),
+                false => Resource::CertificateOfHosts(
+                    hosts.iter().map(|claim| crate::split_claim(claim).0.to_owned()).collect(),
+                ),
             };
             self.add("listen.tls", chosen);
         }
@@ -230,7 +233,16 @@ impl<'a> Collector<'a> {
 
     fn pool(&mut self, pool: &'a Pool) {
         // `resolve`, `balance`, `outlier` and `breaker` have the app's types, which refer to no resource.
-        let Pool { targets, resolve: _, balance: _, check, outlier: _, breaker: _, upstream } = pool;
+        let Pool {
+            targets,
+            resolve: _,
+            balance: _,
+            check,
+            outlier: _,
+            breaker: _,
+            upstream,
+            limits: PoolLimits { target_soft: _, target_hard: _ },
+        } = pool;
         self.targets("pool.targets", targets);
         check.iter().for_each(|check| self.check("pool.check.headers", check));
         let PoolUpstream {
@@ -368,6 +380,7 @@ impl<'a> Collector<'a> {
             cors: _,
             compression: _,
             log: _,
+            filter: _,
         } = route;
         self.access(access);
         settings::route_limits(timeouts, limits);
@@ -425,8 +438,17 @@ impl<'a> Collector<'a> {
 
     fn filter(&mut self, filter: &'a Filter) {
         // A filter calls only the app's own pools.
-        let Filter { name: _, wasm, config: _, root_id: _, vm_config: _, fail: _, timeout: _, max_memory: _ } =
-            filter;
+        let Filter {
+            name: _,
+            wasm,
+            config: _,
+            root_id: _,
+            vm_config: _,
+            fail: _,
+            timeout: _,
+            max_memory: _,
+            enabled: _,
+        } = filter;
         let resource = match wasm {
             Wasm::Module(digest) => Resource::Module(*digest),
             Wasm::File(path) => Resource::File(path, Usage::Content),

@@ -161,7 +161,7 @@ table!(AppSpec {
     rollout: Default::default(),
 });
 table!(Listen {
-    port; address, protocol, tls, proxy_protocol, trusted_proxies, hosts, max_connections, answers, socket, redirect_https
+    port; address, protocol, tls, proxy_protocol, trusted_proxies, hosts, max_connections, answers, socket, redirect_https, pool
 } _this => Self::default());
 table!(SocketOptions {
     ; backlog, nodelay, keepalive, user_timeout: DurationText, receive_buffer: SizeText, send_buffer: SizeText
@@ -172,7 +172,7 @@ table!(ErrorPage {
     ; status: StatusesText, media_type ["type"], body, file, targets
 } _this => Self::default());
 table!(Filter {
-    name, wasm; config, root_id, vm_config, fail, timeout: DurationText, max_memory: SizeText
+    name, wasm; config, root_id, vm_config, fail, timeout: DurationText, max_memory: SizeText, enabled
 } _this => Self::default());
 table!(Log { ; format, output, fields, headers, sample, query } _this => Self::default());
 table!(Trace { ; sample } _this => Self::default());
@@ -189,9 +189,10 @@ table!(ForwardAuth { targets; path, copy, timeout: DurationText, tls } _this => 
 table!(ExtAuthz { targets; timeout: DurationText, tls } _this => Self::default());
 table!(Target { address; weight, zone, backup } _this => Self::new("", Self::default_weight()));
 table!(Balance {
-    ; policy, hash_on, slow_start: DurationText, zone_aware, panic_threshold
+    ; policy, hash_on, slow_start: DurationText, zone_aware, panic_threshold, sticky_cookie
 } _this => Self::default());
-table!(Pool { ; targets, resolve, balance, check, outlier, breaker, upstream } _this => Self::default());
+table!(StickyCookie { name; max_age: DurationText, same_site } _this => Self::new(""));
+table!(Pool { ; targets, resolve, balance, check, outlier, breaker, upstream, limits } _this => Self::default());
 table!(Resolve {
     ; mode, family, min_ttl: DurationText, max_ttl: DurationText, stale: DurationText
 } _this => Self::default());
@@ -219,7 +220,7 @@ table!(Timeouts {
 } _this => Self::default());
 table!(Limits {
     ; max_connections, max_connections_per_ip, max_header_size: SizeText, max_request_line: SizeText, max_header_fields,
-    max_requests_per_connection, max_body_size: SizeText, max_in_flight,
+    max_requests_per_connection, max_body_size: SizeText, buffer_requests, max_in_flight,
     max_pending, pending_timeout: DurationText, target_soft, target_hard, rate
 } _this => Self::default());
 table!(Rate { per_second; per: DurationText, key, burst, max_keys } _this => Self::default());
@@ -434,6 +435,34 @@ impl<'de> Deserialize<'de> for Balance {
             }
         }
         deserializer.deserialize_any(BalanceVisitor)
+    }
+}
+
+impl Serialize for StickyCookie {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match *self == Self::new(self.name.as_str()) {
+            true => serializer.serialize_str(&self.name),
+            false => self.serialize_table(serializer),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for StickyCookie {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct CookieVisitor;
+        impl<'de> Visitor<'de> for CookieVisitor {
+            type Value = StickyCookie;
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("the name of a cookie or a table")
+            }
+            fn visit_str<E: de::Error>(self, name: &str) -> Result<StickyCookie, E> {
+                Ok(StickyCookie::new(name))
+            }
+            fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<StickyCookie, A::Error> {
+                StickyCookie::deserialize(MapAccessDeserializer::new(map))
+            }
+        }
+        deserializer.deserialize_any(CookieVisitor)
     }
 }
 

@@ -25,7 +25,7 @@ use self::findings::Findings;
 pub use self::placeholder::unknown_placeholders;
 pub(crate) use self::route::compile_pattern;
 use crate::{
-    AppName, AppSpec, Autoscale, Compression, Limits, Listen, Placement, PoolSettings, Protocol,
+    AppName, AppSpec, Autoscale, Compression, Limits, Listen, Placement, PoolLimits, PoolSettings, Protocol,
     RedirectHttps, Replicas, Resolve, Target, TcpKeepalive, Timeouts, UpstreamOptions,
     diagnostic::{CONTRADICTION, DUPLICATE, MISSING, OUT_OF_RANGE, TOO_LARGE, WRONG_VALUE},
     secret,
@@ -66,6 +66,8 @@ const MAX_WEIGHT: u32 = 65_535;
 const HEADER_BYTES: (u64, u64) = (8 << 10, 1 << 20);
 /// Smallest and largest limit for a request line, in bytes. The parser does not support longer lines.
 const REQUEST_LINE_BYTES: (u64, u64) = (1 << 10, 16 << 10);
+/// Largest request body that may be buffered, in bytes. Buffers are in memory.
+const MAX_BUFFERED_BODY_BYTES: u64 = 64 << 20;
 const MAX_HEADER_FIELDS: u32 = 100;
 /// Longest keepalive time. Linux counts these times in seconds up to 32,767, and probes up to 127 (tcp(7)).
 const MAX_KEEPALIVE: Duration = Duration::from_secs(9 * 3600);
@@ -147,6 +149,13 @@ pub fn validate(spec: &AppSpec) -> Vec<Violation> {
             "`raw_paths` applies to HTTP requests, but this app has no HTTP port",
         );
     }
+    if limits.buffer_requests && !has_http && !listen.is_empty() {
+        findings.add(
+            "limits.buffer_requests",
+            CONTRADICTION,
+            "buffering applies to HTTP requests, but this app has no HTTP port",
+        );
+    }
     if let Some(cors) = cors {
         cors::validate(cors, &mut findings);
         if !has_http && !listen.is_empty() {
@@ -206,10 +215,21 @@ fn validate_pools(spec: &AppSpec, findings: &mut Findings) -> usize {
     }
     // If every port is TCP, routes match the SNI of the TLS ClientHello; if there are HTTP ports, they match requests.
     let has_http = listen.iter().any(|listen| listen.protocol == Protocol::Http);
-    let has_tcp = listen.iter().any(|listen| listen.protocol != Protocol::Http);
+    let has_tcp = listen.iter().any(|listen| listen.protocol != Protocol::Http && listen.pool.is_none());
+    for (index, listen) in listen.iter().enumerate() {
+        let Some(name) = &listen.pool else { continue };
+        let path = format!("listen[{index}].pool");
+        if listen.protocol == Protocol::Http || !has_http && !route.is_empty() {
+            findings
+                .add(&path, CONTRADICTION, "the routes choose the pool on this port")
+                .help("set `pool` in a route");
+        }
+        route::check_pool_exists(&path, name, spec, findings);
+    }
     let redirects = |listen: &Listen| listen.redirect_https != RedirectHttps::Off;
-    let only_redirects = !listen.is_empty() && listen.iter().all(redirects);
-    let needs_default = route.is_empty() && !only_redirects || has_http && has_tcp;
+    let is_served =
+        !listen.is_empty() && listen.iter().all(|listen| redirects(listen) || listen.pool.is_some());
+    let needs_default = route.is_empty() && !is_served || has_http && has_tcp;
     if targets.is_empty() && needs_default {
         findings
             .add("targets", MISSING, "the app has no targets")
@@ -225,6 +245,12 @@ fn validate_pools(spec: &AppSpec, findings: &mut Findings) -> usize {
 
 fn validate_pool_settings(spec: &AppSpec, pool: &PoolSettings<'_>, findings: &mut Findings) {
     balance::validate(pool.balance, findings);
+    balance::validate_sticky_cookie(pool.balance.sticky_cookie.as_ref(), &spec.listen, findings);
+    if pool.limits != PoolLimits::default() {
+        let soft = pool.limits.target_soft.unwrap_or(0);
+        let hard = pool.limits.target_hard.unwrap_or(spec.limits.target_hard);
+        resilience::concurrency_limits(Duration::ZERO, soft, hard, findings);
+    }
     validate_resolve(pool.resolve, findings);
     check::validate(spec, pool.check, findings);
     resilience::outlier(pool.outlier, findings);
@@ -332,7 +358,8 @@ fn validate_limits(limits: &Limits, findings: &mut Findings) {
         max_request_line,
         max_header_fields,
         max_requests_per_connection: _,
-        max_body_size: _,
+        max_body_size,
+        buffer_requests,
         max_in_flight: _,
         max_pending: _,
         pending_timeout,
@@ -340,6 +367,9 @@ fn validate_limits(limits: &Limits, findings: &mut Findings) {
         target_hard,
         rate,
     } = limits;
+    if *buffer_requests {
+        validate_buffer_size(*max_body_size, findings);
+    }
     findings.check_range("limits.max_header_fields", *max_header_fields, 1..=MAX_HEADER_FIELDS);
     let (min_line, max_line) = REQUEST_LINE_BYTES;
     if !(min_line..=max_line).contains(max_request_line) {
@@ -362,6 +392,16 @@ fn validate_limits(limits: &Limits, findings: &mut Findings) {
             format_size(*max_header_size)
         );
         findings.add("limits.max_header_size", OUT_OF_RANGE, message);
+    }
+}
+
+/// Checks the body size limit of an app or a route that buffers its requests.
+fn validate_buffer_size(max_body_size: u64, findings: &mut Findings) {
+    if !(1..=MAX_BUFFERED_BODY_BYTES).contains(&max_body_size) {
+        let limit = format_size(MAX_BUFFERED_BODY_BYTES);
+        findings
+            .add("limits.buffer_requests", CONTRADICTION, format!("buffering requires a `max_body_size` of at most {limit}"))
+            .help("set `limits.max_body_size`, or `limits.buffer_requests = false` on the routes for larger bodies");
     }
 }
 

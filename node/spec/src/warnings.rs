@@ -1,6 +1,6 @@
 //! Warnings about settings that are valid but risky. Performs no I/O.
 
-use crate::{Access, AppSpec, ClientAuth, Listen, Protocol, RedirectHttps, Tls, UpstreamTls};
+use crate::{Access, AppSpec, ClientAuth, Listen, Protocol, RedirectHttps, Route, Tls, UpstreamTls};
 
 mod unreachable_routes;
 
@@ -24,6 +24,8 @@ pub fn warnings(spec: &AppSpec) -> Vec<String> {
             format!("`{path}` accepts any certificate: an on-path attacker can impersonate {peer} and read all traffic")
         })
         .chain(exempt_routes(spec))
+        .chain(routes_without_head(spec))
+        .chain(unused_filters(spec))
         .chain(unreachable_routes::warnings(&spec.route))
         .chain(unauthenticated_ports(spec))
         .collect()
@@ -40,6 +42,28 @@ fn exempt_routes(spec: &AppSpec) -> impl Iterator<Item = String> {
             )
         },
     )
+}
+
+/// Warns about routes that restrict GET but not HEAD, which most servers handle with the same code.
+fn routes_without_head(spec: &AppSpec) -> impl Iterator<Item = String> {
+    let is_evadable = |route: &Route| {
+        let matches = |method: &str| route.matches.methods.iter().any(|listed| listed == method);
+        route.access.inherit && route.access != Access::default() && matches("GET") && !matches("HEAD")
+    };
+    spec.route.iter().enumerate().filter(move |(_, route)| is_evadable(route)).map(|(index, route)| {
+        format!(
+            "the `access` of route `{}` applies to GET but not to HEAD: add \"HEAD\" to `methods`",
+            route.label(index)
+        )
+    })
+}
+
+fn unused_filters(spec: &AppSpec) -> impl Iterator<Item = String> {
+    let is_listed =
+        |name| spec.route.iter().flat_map(|route| route.filter.iter().flatten()).any(|listed| listed == name);
+    spec.filter.iter().filter(move |filter| !filter.enabled && !is_listed(&filter.name)).map(|filter| {
+        format!("filter `{}` never runs: it has `enabled = false`, and no route lists it", filter.name)
+    })
 }
 
 /// Warns about the plaintext ports of an app that requires client certificates on another port.

@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::Arc,
 };
 
@@ -37,6 +37,7 @@ pub(crate) struct NodeSettings {
     pub(crate) certificates: PathBuf,
     /// The certificates of the fleet.
     pub(crate) store: Store,
+    pub(crate) sticky_key: proxy::StickyKey,
     /// Directory from which the fleet's secrets can be read.
     pub(crate) secrets: PathBuf,
     /// Directory for the access log files that specs name.
@@ -51,9 +52,23 @@ impl NodeSettings {
             traffic_address: config.traffic_address,
             certificates: config.certificates.clone(),
             store: secrets.certificates().clone(),
+            sticky_key: secrets.sticky_key().clone(),
             secrets: secrets.directory(),
             logs: config.log_directory.clone(),
             node: config.name.as_str().into(),
+        }
+    }
+
+    /// Returns the settings for a configuration that is only inspected and never served. `secrets` is their directory.
+    pub(crate) fn offline(secrets: &Path) -> Self {
+        Self {
+            traffic_address: None,
+            certificates: "certificates".into(),
+            store: Store::default(),
+            sticky_key: proxy::StickyKey::default(),
+            secrets: secrets.to_owned(),
+            logs: "logs".into(),
+            node: "".into(),
         }
     }
 }
@@ -96,6 +111,7 @@ pub(crate) fn translate(
             max_header_fields: u8::try_from(app.limits.max_header_fields).unwrap_or(u8::MAX),
             max_requests_per_connection: app.limits.max_requests_per_connection,
             max_body_bytes: app.limits.max_body_size,
+            buffers_requests: app.limits.buffer_requests,
             max_in_flight: size(app.limits.max_in_flight.into()),
             target_soft: size(app.limits.target_soft.into()),
             target_hard: size(app.limits.target_hard.into()),
@@ -109,6 +125,7 @@ pub(crate) fn translate(
         compression: app.compression.as_ref().map(compression),
         error_pages: app.error_page.iter().map(error_page).collect(),
         filters: app.filter.iter().map(|filter| self::filter(filter, code)).collect(),
+default_filters: app.filter.iter().any(|filter| !filter.enabled).then(|| app.filter.iter().filter(|filter| filter.enabled).map(|filter| filter.name.clone()).collect()),
         log: app.log.as_ref().map(|log| log::translate(log, settings)),
         trace: app.trace.clone(),
         metrics: app.metrics.detail,
@@ -149,6 +166,7 @@ fn filter(filter: &spec::Filter, code: &FilterModules) -> proxy::FilterConfig {
         failure: filter.fail,
         timeout: filter.timeout,
         max_memory_bytes: filter.max_memory,
+        
     }
 }
 
@@ -180,7 +198,13 @@ pub(super) fn port(
         trusted_proxies: listen.trusted_proxies.clone(),
         answers: listen.answers,
         socket: socket(&listen.socket),
-        hosts: listen.hosts.iter().map(|host| host.to_ascii_lowercase()).collect(),
+        hosts: listen
+            .hosts
+            .iter()
+            .map(|claim| spec::split_claim(claim))
+            .map(|(host, prefix)| host.to_ascii_lowercase() + prefix)
+            .collect(),
+        pool: listen.pool.clone(),
         redirect_https: match listen.redirect_https {
             spec::RedirectHttps::Off => None,
             // Validation rejects a spec without an HTTPS port, so the default is never used.
@@ -300,7 +324,23 @@ fn pool(app: &spec::AppSpec, pool: &spec::PoolSettings<'_>, settings: &NodeSetti
         accepts_any_certificate: accepts_any(pool.upstream.tls.as_ref()),
         closes_sessions: pool.check.close_sessions,
         host: pool.host_header().map(str::to_owned),
+        sticky_cookie: sticky_cookie(app, pool, settings),
+        target_soft: pool.limits.target_soft.map(|limit| size(limit.into())),
+        target_hard: pool.limits.target_hard.map(|limit| size(limit.into())),
     }
+}
+
+/// Pools that inherit the app's cookie append their name to it, so that they do not overwrite each other's cookies.
+fn sticky_cookie(
+    app: &spec::AppSpec,
+    pool: &spec::PoolSettings<'_>,
+    settings: &NodeSettings,
+) -> Option<proxy::StickyCookieConfig> {
+    let mut cookie = pool.balance.sticky_cookie.clone()?;
+    if pool.name != DEFAULT_POOL && app.pool.get(pool.name).is_some_and(|own| own.balance.is_none()) {
+        cookie.name = format!("{}-{}", cookie.name, pool.name);
+    }
+    Some(proxy::StickyCookieConfig { cookie, key: settings.sticky_key.clone() })
 }
 
 fn accepts_any(tls: Option<&spec::UpstreamTls>) -> bool {
@@ -316,7 +356,8 @@ fn upstream_tls(tls: &spec::UpstreamTls, settings: &NodeSettings) -> Option<prox
 }
 
 fn balance(balance: &spec::Balance) -> proxy::BalanceConfig {
-    let spec::Balance { policy, hash_on, slow_start, zone_aware, panic_threshold: _ } = balance;
+    let spec::Balance { policy, hash_on, slow_start, zone_aware, panic_threshold: _, sticky_cookie: _ } =
+        balance;
     proxy::BalanceConfig {
         strategy: policy.name().to_owned(),
         hash_on: self::hash_on(hash_on),

@@ -86,14 +86,7 @@ fn check_content(fleet: &Fleet, key: &DataKey, name: &str, content: &[u8]) -> Re
         }
     }
     let file = staging.write(name, content.to_vec());
-    let settings = NodeSettings {
-        traffic_address: None,
-        certificates: "certificates".into(),
-        store: Default::default(),
-        secrets: staging.path().to_owned(),
-        logs: "logs".into(),
-        node: "".into(),
-    };
+    let settings = NodeSettings::offline(staging.path());
     for spec in specs {
         let config =
             translate(spec, GenerationId(0), &vec![0; spec.listen.len()], &FilterModules::new(), &settings);

@@ -1,9 +1,11 @@
 //! The hosts for which apps request certificates from the fleet, and the names under which it stores them. Teams are
 //! granted certificates by these. Performs no I/O.
 
+use std::collections::HashSet;
+
 use flotilla_proxy::certificate::select::Kind;
 use flotilla_raft_store::{Fleet, Origin};
-use flotilla_spec::{AppName, AppSpec, Listen};
+use flotilla_spec::{AppName, AppSpec, Listen, split_claim};
 
 /// Suffix for the stored name of a certificate from the internal CA when an ACME or imported certificate already uses
 /// the host name. The suffix is not allowed in names of imported certificates.
@@ -24,9 +26,13 @@ pub(crate) fn origin_of(listen: &Listen) -> Option<Origin> {
     }
 }
 
-/// Returns a listener's hosts as they appear in certificates: in lower case, without a trailing dot or IPv6 brackets.
+/// Returns a listener's hosts as they appear in certificates: in lower case, without a path prefix, a trailing dot or
+/// IPv6 brackets, and each once.
 pub(crate) fn hosts_of(listen: &Listen) -> impl Iterator<Item = String> {
-    listen.hosts.iter().map(|host| host.trim_end_matches('.').trim_matches(['[', ']']).to_ascii_lowercase())
+    let mut seen = HashSet::new();
+    let hosts =
+        listen.hosts.iter().map(|claim| split_claim(claim).0.trim_end_matches('.').trim_matches(['[', ']']));
+    hosts.map(str::to_ascii_lowercase).filter(move |host| seen.insert(host.clone()))
 }
 
 /// The name of an app in the client certificate that it presents to its targets.

@@ -60,6 +60,11 @@ impl DataKey {
         self.newest
     }
 
+    /// The cluster's first key, for deriving secrets that must not change when the key is rotated.
+    pub(super) fn oldest(&self) -> &[u8; 32] {
+        self.former.last().unwrap_or(&self.newest)
+    }
+
     /// Builds a data key from the current key and the sealed earlier ones, as in [`Self::unwrap`].
     pub(super) fn with_former(newest: [u8; 32], sealed_keys: &[Blob]) -> Result<Self, DecryptError> {
         let mut former: Vec<[u8; 32]> = Vec::new();

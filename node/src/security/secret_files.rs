@@ -12,6 +12,7 @@ use std::{
 use anyhow::Context as _;
 use flotilla_proxy::{
     certificate::store::{Entry, Store},
+    config::StickyKey,
     files::{self, MemoryDirectory},
 };
 use flotilla_raft_store::{Blob, Certificate, Fleet, Trust};
@@ -31,6 +32,7 @@ pub(crate) struct DecryptedSecrets {
     credentials: Arc<Credentials>,
     state: Mutex<DecryptedState>,
     store: Store,
+    sticky_key: StickyKey,
 }
 
 type Certificates = OrdMap<String, Arc<Certificate>>;
@@ -60,12 +62,22 @@ impl DecryptedSecrets {
             secrets: Directory::create(directory),
             certificates: Certificates::new(),
         };
-        Self { credentials, state: Mutex::new(state), store: Store::default() }
+        Self {
+            credentials,
+            state: Mutex::new(state),
+            store: Store::default(),
+            sticky_key: StickyKey::default(),
+        }
     }
 
     /// The cluster's certificates with their keys.
     pub(crate) fn certificates(&self) -> &Store {
         &self.store
+    }
+
+    /// The key of sticky session cookies, which is the same on all nodes.
+    pub(crate) fn sticky_key(&self) -> &StickyKey {
+        &self.sticky_key
     }
 
     pub(crate) fn directory(&self) -> PathBuf {
@@ -76,7 +88,10 @@ impl DecryptedSecrets {
     /// acts on the cluster state. A file that cannot be decrypted keeps its previous content and does not affect the
     /// others.
     pub(crate) fn update(&self, fleet: &Fleet) {
-        let Some(trust) = &fleet.trust else { return };
+        let Some(trust) = &fleet.trust else {
+            // An insecure cluster has no data key. Its id is random, and clients of the apps never see it.
+            return self.sticky_key.derive_from(fleet.cluster.id.0.as_bytes());
+        };
         let mut state = self.lock();
         let is_same = state.source.as_ref().is_some_and(|(last_trust, certificates)| {
             Arc::ptr_eq(last_trust, trust) && certificates.ptr_eq(&fleet.certificates)
@@ -88,6 +103,9 @@ impl DecryptedSecrets {
         let Some(identity) = self.credentials.identity() else { return };
         state.source = Some((trust.clone(), fleet.certificates.clone()));
         let key = data_key(fleet, &identity).map_err(|error| format!("{error:#}"));
+        if let Ok(key) = &key {
+            self.sticky_key.derive_from(key.oldest());
+        }
         let key = || -> anyhow::Result<&DataKey> { key.as_ref().map_err(|error| anyhow::anyhow!("{error}")) };
 
         let secrets = trust.secrets.iter().map(|(name, sealed)| (name.clone(), sealed));

@@ -13,7 +13,7 @@ const VALUE_BYTES_MAX: usize = 512;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Grant {
-    /// A host name, `*.domain` for all names below a domain, or `*`.
+    /// A host name with an optional path prefix, `*.domain` for all names below a domain, or `*`.
     Host(String),
     Ports {
         first: u16,
@@ -144,6 +144,11 @@ impl fmt::Display for Grant {
 }
 
 fn parse_host(value: &str) -> Option<Grant> {
+    if value.contains('/') {
+        let (host, prefix) = flotilla_spec::split_claim(value);
+        let is_valid = flotilla_spec::is_claim_prefix(prefix) && (prefix.is_empty() || !host.contains('*'));
+        return parse_host(host).filter(|_| is_valid).map(|host| Grant::Host(host.value() + prefix));
+    }
     if let Ok(address) = value.trim_matches(['[', ']']).parse::<IpAddr>() {
         return Some(Grant::Host(address.to_string()));
     }

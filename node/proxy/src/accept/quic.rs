@@ -380,7 +380,7 @@ async fn establish(
             }
         }
     };
-    let tls = TlsSession { alpn: None, version: Some(TlsVersion::V13), name, peer_certificate };
+    let tls = TlsSession { alpn: None, cipher: None, version: Some(TlsVersion::V13), name, peer_certificate };
     let client = DownstreamInfo { tls: Some(tls), ..DownstreamInfo::new(peer) };
     let client_info = client.client_info(&worker, &worker_config, port.listener.port);
     let local_address = || Some((connection.local_ip()?, port.listener.port).into());

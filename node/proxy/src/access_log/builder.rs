@@ -385,3 +385,10 @@ fn is_valid_request_id(id: &[u8]) -> bool {
 }
 
 const _: () = assert!(TEXT_FIELDS == TextField::TraceId as usize + 1);
+
+/// Returns the id of a request: its `X-Request-Id`, which is also that of its log record, or a new one if it has none.
+pub(crate) fn request_id(services: &Services, request: &Head) -> Vec<u8> {
+    let mut ids = request.get_all_named(REQUEST_ID.as_bytes());
+    let id = ids.next().filter(|id| is_valid_request_id(id) && ids.next().is_none());
+    id.map_or_else(|| random_id(services).to_vec(), <[u8]>::to_vec)
+}

@@ -72,6 +72,8 @@ pub struct Limits {
     pub max_requests_per_connection: u32,
     /// Maximum size of a request body, in bytes; 0 = no limit.
     pub max_body_bytes: u64,
+    /// Whether request bodies are received completely, into memory, before an endpoint is picked.
+    pub buffers_requests: bool,
     /// Maximum number of in-flight HTTP requests of the app, across all workers; 0 = no limit. Further requests are queued.
     pub max_in_flight: usize,
     /// Number of in-flight requests and sessions at one address of a target, across all workers, at which other
@@ -102,6 +104,7 @@ impl Default for Limits {
             max_header_fields: 100,
             max_requests_per_connection: HTTP1_REQUESTS_PER_CONNECTION,
             max_body_bytes: 0,
+            buffers_requests: false,
             max_in_flight: 0,
             target_soft: 0,
             target_hard: 0,

@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use super::{CertificateSource, ProxyVersion, TcpKeepalive};
+use super::{CertificateSource, ProxyVersion, StickyCookieConfig, TcpKeepalive};
 
 pub use flotilla_spec::{
     Breaker as BreakerConfig, Family, HashOn, Outlier as OutlierConfig, Resolve as ResolveConfig,
@@ -40,6 +40,12 @@ pub struct PoolConfig {
     pub closes_sessions: bool,
     /// The `Host` header of requests to the pool; `None` = that of the client.
     pub host: Option<String>,
+    /// Sticky sessions by cookie; `None` = off.
+    pub sticky_cookie: Option<StickyCookieConfig>,
+    /// The pool's value for [`super::Limits::target_soft`]; `None` = that of the app.
+    pub target_soft: Option<usize>,
+    /// The pool's value for [`super::Limits::target_hard`]; `None` = that of the app.
+    pub target_hard: Option<usize>,
 }
 
 impl PoolConfig {
@@ -47,6 +53,11 @@ impl PoolConfig {
     pub fn new<T: Into<String>>(targets: impl IntoIterator<Item = T>) -> Self {
         let targets = targets.into_iter().map(|address| TargetConfig::new(address, 100));
         Self { targets: targets.collect(), ..Self::default() }
+    }
+
+    /// Returns the soft and the hard limit per endpoint that are in effect for the pool; 0 = no limit.
+    pub(crate) fn target_limits(&self, app: &super::Limits) -> (usize, usize) {
+        (self.target_soft.unwrap_or(app.target_soft), self.target_hard.unwrap_or(app.target_hard))
     }
 }
 
@@ -69,6 +80,9 @@ impl Default for PoolConfig {
             accepts_any_certificate: false,
             closes_sessions: false,
             host: None,
+            sticky_cookie: None,
+            target_soft: None,
+            target_hard: None,
         }
     }
 }

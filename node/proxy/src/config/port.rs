@@ -68,7 +68,11 @@ pub struct PortConfig {
     /// or the server name of a TLS connection. Other apps may share the port under other names. Empty: the hosts of
     /// the routes, if every route has some and there is no pool `default`; otherwise every name that no other app
     /// claims.
+    ///
+    /// On an HTTP port, a name without a wildcard may have a path prefix, as in `shop.example/api`.
     pub hosts: Vec<String>,
+    /// The pool for the sessions of a TCP or UDP port; `None` = the pool `default`.
+    pub pool: Option<String>,
     /// HTTPS port that every request is redirected to, with status 308 and an otherwise unchanged URL. `None` =
     /// requests are served.
     pub redirect_https: Option<u16>,
@@ -92,6 +96,7 @@ impl PortConfig {
             proxy_protocol: ProxyProtocol::Off,
             trusted_proxies: Vec::new(),
             hosts: Vec::new(),
+            pool: None,
             answers: 0,
             socket: SocketOptions::default(),
             redirect_https: None,

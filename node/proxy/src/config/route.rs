@@ -60,6 +60,10 @@ pub struct RoutePolicy {
     pub rates: Vec<RateConfig>,
     /// Maximum size of a request body, in bytes; 0 = no limit. `None`: the app's limit applies.
     pub max_body_bytes: Option<u64>,
+    /// The route's value for [`super::Limits::buffers_requests`]; `None` = that of the app.
+    pub buffers_requests: Option<bool>,
+    /// The names of the app's filters that apply, in any order; `None` = [`super::AppConfig::default_filters`].
+    pub filters: Option<Vec<String>>,
     /// Timeouts that replace the app's once the route is matched, except `request`: see [`RouteConfig::timeout`].
     pub timeouts: Option<Timeouts>,
     /// Retry policy; `None` = that of the app.
@@ -78,6 +82,8 @@ impl RoutePolicy {
             skips_app_access,
             rates,
             max_body_bytes,
+            buffers_requests: _,
+            filters,
             timeouts: _,
             retry: _,
             cors,
@@ -89,6 +95,7 @@ impl RoutePolicy {
             || !rates.is_empty()
             || max_body_bytes.is_some()
             || *cors != Override::Inherit
+            || filters.is_some()
             || *skips_log
     }
 }

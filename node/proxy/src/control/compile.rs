@@ -138,10 +138,11 @@ pub(crate) fn check(
         check_udp(&config).map_err(PrepareError::Invalid)?;
     }
     let routes_by_sni = !has_http && !has_udp && !config.routes.is_empty();
-    if has_tcp && !routes_by_sni && !config.pools.contains_key(DEFAULT_POOL) {
-        return invalid(format!("a port that is not HTTP needs the pool `{DEFAULT_POOL}`"));
-    }
     for port in &config.ports {
+        let pool = port.pool.as_deref().unwrap_or(DEFAULT_POOL);
+        if !port.protocol.is_http() && !routes_by_sni && !config.pools.contains_key(pool) {
+            return invalid(format!("a port that is not HTTP needs the pool `{pool}`"));
+        }
         let speaks_http3 = port.tls.as_ref().is_some_and(|tls| tls.alpn == ["h3"]);
         if port.protocol == Protocol::Http3 && !speaks_http3 {
             return invalid(format!("port {}: HTTP/3 needs TLS with the protocol `h3`", port.port));
@@ -149,7 +150,7 @@ pub(crate) fn check(
         if port.proxy_protocol != ProxyProtocol::Off && port.trusted_proxies.is_empty() {
             return invalid(format!("port {} accepts PROXY headers but has no trusted proxies", port.port));
         }
-        if let Some(host) = port.hosts.iter().find(|host| !is_host_pattern(host)) {
+        if let Some(host) = port.hosts.iter().find(|claim| !is_valid_claim(claim, port.protocol)) {
             return invalid(format!(
                 "port {}: `{host}` is not a host name or a wildcard such as `*.example.com` or `api.*`",
                 port.port
@@ -206,7 +207,8 @@ pub(crate) fn check(
         ));
     }
     preflight(&config).map_err(PrepareError::Invalid)?;
-    let router = Arc::new(router(&config).map_err(PrepareError::Invalid)?);
+    let router =
+        Arc::new(Router::for_app(&config).map_err(|error| PrepareError::Invalid(error.to_string()))?);
     let filters = filters.get_or_start(&config, workers).map_err(PrepareError::Invalid)?;
     let claims = config.ports.iter().map(|port| HostClaims::of(&config, port)).collect();
     let route_policies = match config.routes.iter().any(|route| route.policy.is_some()) {
@@ -216,6 +218,12 @@ pub(crate) fn check(
     // Drop the routes: the router has them, and with many routes they are most of an app's memory.
     let config = AppConfig { routes: Vec::new(), ..config };
     Ok(Compiled { config, router, route_policies, claims, filters, digest })
+}
+
+fn is_valid_claim(claim: &str, protocol: Protocol) -> bool {
+    let (host, prefix) = flotilla_spec::split_claim(claim);
+    let may_have_prefix = protocol.is_http() && !host.contains('*');
+    is_host_pattern(host) && (prefix.is_empty() || may_have_prefix && flotilla_spec::is_claim_prefix(prefix))
 }
 
 /// Rejects settings that UDP ports do not support.
@@ -319,7 +327,6 @@ pub(crate) fn compile(
         router: Arc::clone(router),
         digest: *digest,
         pools: pools.collect(),
-        default_pool: config.pools.keys().position(|name| name == DEFAULT_POOL),
         users: Arc::new(UserCount::new(compiler.workers)),
         stats: Arc::new(SharedStats::new(compiler.workers)),
         connection_limit,
@@ -337,15 +344,6 @@ pub(crate) fn compile(
         filters: Arc::clone(filters),
     };
     Ok((Arc::new(generation), running))
-}
-
-fn router(config: &AppConfig) -> Result<Router, String> {
-    let pools: Vec<String> = config.pools.keys().cloned().collect();
-    let form = if config.raw_paths { PathForm::Raw } else { PathForm::Normalized };
-    let router = Router::compile(&config.routes, &pools, form).map_err(|error| error.to_string())?;
-    Ok(router.with_per_route_rate_limit(
-        config.limits.rate.as_ref().is_some_and(|rate| rate.key == RateKey::Route),
-    ))
 }
 
 /// Returns the app's own ports that a target of the pool could loop back to. HTTP ports are excluded: a request may

@@ -196,7 +196,7 @@ impl Port {
             clashes.find(|(claim, other_app)| &***other_app != app && !is_releasing(other_app, claim))?;
         let help = match claim {
             HostClaim::Any => "; one of the two must name its hosts",
-            HostClaim::Exact(_) | HostClaim::Suffix(_) | HostClaim::Prefix(_) => "",
+            HostClaim::Exact(_) | HostClaim::Suffix(_) | HostClaim::Prefix(_) | HostClaim::Path(_) => "",
         };
         Some(format!("port {port} belongs to app `{other_app}` for {claim}{help}"))
     }
@@ -489,7 +489,7 @@ impl Port {
     fn add_host(&mut self, claim: &HostClaim, binding: &Arc<PortBinding>) {
         match claim {
             HostClaim::Any => self.catch_all = Some(Arc::clone(binding)),
-            HostClaim::Exact(_) | HostClaim::Suffix(_) | HostClaim::Prefix(_) => {
+            HostClaim::Exact(_) | HostClaim::Suffix(_) | HostClaim::Prefix(_) | HostClaim::Path(_) => {
                 self.names.insert(claim, binding)
             }
         }
@@ -498,7 +498,9 @@ impl Port {
     fn remove_host(&mut self, claim: &HostClaim) {
         match claim {
             HostClaim::Any => self.catch_all = None,
-            HostClaim::Exact(_) | HostClaim::Suffix(_) | HostClaim::Prefix(_) => self.names.remove(claim),
+            HostClaim::Exact(_) | HostClaim::Suffix(_) | HostClaim::Prefix(_) | HostClaim::Path(_) => {
+                self.names.remove(claim)
+            }
         }
     }
 

@@ -2,11 +2,12 @@
 //!
 //! Inheritance is resolved when a generation is prepared, so a request only looks its policy up by the route's index.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use crate::{
     config::{
-        AccessConfig, AppConfig, CompressionConfig, Override, RateConfig, RetryConfig, RoutePolicy, Timeouts,
+        AccessConfig, AppConfig, CompressionConfig, FilterConfig, Override, RateConfig, RetryConfig,
+        RoutePolicy, Timeouts,
     },
     http::{
         auth::{Auth, AuthContext, AuthPools},
@@ -30,6 +31,11 @@ pub(crate) struct Policy {
     pub(crate) auth: Vec<(Arc<Auth>, AuthPools)>,
     /// Maximum size of a request body, in bytes; 0 = no limit.
     pub(crate) max_body_bytes: u64,
+    pub(crate) buffers_requests: bool,
+    /// The indexes of the app's filters that apply, ascending.
+    pub(crate) filters: Vec<usize>,
+    /// Headers that forward auth sets on other routes of the app. Targets trust them, so clients must not send them here.
+    pub(crate) foreign_auth_headers: Vec<String>,
     pub(crate) timeouts: Timeouts,
     pub(crate) retry: RetryConfig,
     pub(crate) cors: Option<Arc<Cors>>,
@@ -68,7 +74,7 @@ impl Policies {
         previous: &PolicyState,
         context: &AuthContext<'_>,
     ) -> Result<(Policies, PolicyState), String> {
-        let mut builder = Builder { config, previous, context, state: PolicyState::default() };
+        let mut builder = Builder { config, routes, previous, context, state: PolicyState::default() };
         let app = Policy {
             address_rules: address_rules(&config.access)
                 .filter(|_| !has_connection_wide_access(routes))
@@ -77,6 +83,9 @@ impl Policies {
             rate_limits: config.limits.rate.iter().map(|rate| builder.rate_limiter("", rate)).collect(),
             auth: builder.auth(&config.access)?.into_iter().collect(),
             max_body_bytes: config.limits.max_body_bytes,
+            buffers_requests: config.limits.buffers_requests,
+            filters: filter_indexes(config, None),
+            foreign_auth_headers: foreign_auth_headers(config, routes, None),
             timeouts: config.timeouts.clone(),
             retry: config.retry.clone(),
             cors: config.cors.as_ref().map(Cors::compile).transpose()?.map(Arc::new),
@@ -109,6 +118,7 @@ impl Policies {
 
 struct Builder<'a> {
     config: &'a AppConfig,
+    routes: &'a RouteOverrides,
     previous: &'a PolicyState,
     context: &'a AuthContext<'a>,
     state: PolicyState,
@@ -121,6 +131,8 @@ impl Builder<'_> {
             skips_app_access,
             rates,
             max_body_bytes,
+            buffers_requests,
+            filters,
             timeouts,
             retry,
             cors,
@@ -139,6 +151,9 @@ impl Builder<'_> {
             rate_limits: own_limits.chain(app.rate_limits.iter().cloned()).collect(),
             auth,
             max_body_bytes: max_body_bytes.unwrap_or(app.max_body_bytes),
+            buffers_requests: buffers_requests.unwrap_or(app.buffers_requests),
+            filters: filter_indexes(self.config, filters.as_deref()),
+foreign_auth_headers: foreign_auth_headers(self.config, self.routes, Some(own)),
             timeouts: timeouts.as_ref().unwrap_or(&app.timeouts).clone(),
             retry: retry.as_ref().unwrap_or(&app.retry).clone(),
             cors: match cors {
@@ -174,6 +189,32 @@ impl Builder<'_> {
         self.state.auth.extend(auth.clone());
         Ok(auth.map(|auth| (auth, pools)))
     }
+}
+
+/// Returns the indexes of the filters for a route that lists the filters `own`, or none of its own.
+pub(crate) fn filter_indexes(config: &AppConfig, own: Option<&[String]>) -> Vec<usize> {
+    let names = own.or(config.default_filters.as_deref());
+    let applies = |filter: &FilterConfig| names.is_none_or(|names| names.iter().any(|name| **name == *filter.name));
+    (0..config.filters.len()).filter(|index| applies(&config.filters[*index])).collect()
+}
+
+/// Returns the headers that forward auth copies anywhere in the app, except on the route with the policy `own`. The
+/// client's own credentials are exempt, because the target or another auth provider verifies them.
+pub(crate) fn foreign_auth_headers(
+    config: &AppConfig,
+    routes: &RouteOverrides,
+    own: Option<&RoutePolicy>,
+) -> Vec<String> {
+    fn copied(access: &AccessConfig) -> impl Iterator<Item = &String> {
+        access.forward.iter().flat_map(|forward| &forward.copy)
+    }
+    let of_routes = routes.iter().filter_map(|(_, policy)| policy.as_deref()).map(|policy| &policy.access);
+    let mut names: BTreeSet<&String> = of_routes.chain([&config.access]).flat_map(copied).collect();
+    let inherited = Some(&config.access).filter(|_| own.is_none_or(|own| !own.skips_app_access));
+    for name in inherited.into_iter().chain(own.map(|own| &own.access)).flat_map(copied) {
+        names.remove(name);
+    }
+    names.into_iter().filter(|name| !matches!(name.as_str(), "authorization" | "cookie")).cloned().collect()
 }
 
 fn address_rules(access: &AccessConfig) -> Option<Arc<IpAccessList>> {

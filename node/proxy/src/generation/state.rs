@@ -27,7 +27,12 @@ use crate::{
         policy::{Policies, RouteOverrides},
         stats::{LocalStats, SharedStats},
     },
-    http::{direct_response::Redirect, filter::LocalFilter, headers::ClientInfo, route::Router},
+    http::{
+        direct_response::Redirect,
+        filter::LocalFilter,
+        headers::ClientInfo,
+        route::{DEFAULT_POOL, Router},
+    },
     limit::admission::ConnectionLimit,
     metrics::{AppMetrics, AuthMetrics, PortMetrics, TlsMetrics, UdpMetrics},
     port::{HostClaims, ListenerState, admit::AccessRules, listener_filters::ListenerFilters},
@@ -53,8 +58,6 @@ pub(crate) struct Generation {
     pub(crate) digest: [u8; 32],
     /// The pools in the order of their names; the router refers to them by index.
     pub(crate) pools: Vec<Pool>,
-    /// Index of the pool for TCP sessions.
-    pub(crate) default_pool: Option<usize>,
     pub(crate) users: Arc<UserCount>,
     pub(crate) stats: Arc<SharedStats>,
     /// Open connections of the app, over all its generations.
@@ -221,6 +224,8 @@ pub(crate) struct ActiveConfig {
     pub(crate) is_probe_listener: bool,
     /// Number of response datagrams expected for each client datagram; 0 = unknown.
     pub(crate) udp_responses: u32,
+    /// Index of the pool for the port's TCP or UDP sessions.
+    pub(crate) session_pool: Option<usize>,
 }
 
 /// The split of clients between two generations while traffic moves from one to the other.
@@ -315,6 +320,10 @@ impl ActiveConfig {
                 && generation.config.ports.iter().any(is_matching_http3),
             is_probe_listener: false,
             udp_responses: port.answers,
+            session_pool: generation
+                .pools
+                .iter()
+                .position(|pool| *pool.name == *port.pool.as_deref().unwrap_or(DEFAULT_POOL)),
         }
     }
 }

@@ -215,8 +215,8 @@ impl Auth {
             }
         }
         if let Some(jwt_auth) = &self.jwt {
-            bufs.claims =
-                Some(Box::new(jwt_auth.authenticate(connection, &mut bufs.request, metrics).await?));
+            let claims = jwt_auth.authenticate(connection, &mut bufs.request, metrics).await?;
+            bufs.policy_state.get_or_insert_default().claims = Some(claims);
         }
         if let (Some(forward), Some(pool)) = (&self.forward, pools.forward) {
             let previous = tighten_deadline(connection, forward.config.timeout);
@@ -346,11 +346,23 @@ fn bearer_token(request: &mut Head, name: &str) -> Result<Option<String>, ProxyE
 fn reject_token(reason: JwtError, metrics: &AuthMetrics) -> ProxyError {
     tracing::debug!(why = ?reason, "JWT rejected");
     metrics.jwt_denied.inc();
-    // RFC 6750 §3.1: a request without a token gets no error code.
-    unauthorized(match reason {
-        JwtError::Missing => "WWW-Authenticate: Bearer\r\n",
-        _ => "WWW-Authenticate: Bearer error=\"invalid_token\"\r\n",
-    })
+    let description = match reason {
+        // RFC 6750 §3.1: a request without a token gets no error code.
+        JwtError::Missing => return unauthorized("WWW-Authenticate: Bearer\r\n"),
+        JwtError::Malformed => "the token is malformed",
+        JwtError::Algorithm => "the algorithm is not allowed",
+        JwtError::Critical => "the token has unsupported critical header parameters",
+        JwtError::Type => "the token is not an access token",
+        JwtError::UnknownKey => "the signing key is unknown",
+        JwtError::Signature => "the signature is invalid",
+        JwtError::Expired => "the token has expired",
+        JwtError::NotYetValid => "the token is not valid yet",
+        JwtError::Issuer => "the issuer is not allowed",
+        JwtError::Audience => "the audience is not allowed",
+    };
+    unauthorized(&format!(
+        "WWW-Authenticate: Bearer error=\"invalid_token\", error_description=\"{description}\"\r\n"
+    ))
 }
 
 /// Builds the 403 for a valid token that lacks a required claim (RFC 6750 §3.1).

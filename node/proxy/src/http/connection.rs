@@ -29,7 +29,7 @@ use crate::{
         close::{CloseReason, reset_on_close},
         stream::Stream,
     },
-    port::ListenerRef,
+    port::{AmbiguousPath, ListenerRef},
     runtime::{
         clock::{Expiry, Timer},
         read_buf::ReadBuffer,
@@ -346,10 +346,17 @@ impl<C: Downstream> Connection<C> {
     /// Selects the app by the request's host, on a port that several apps share.
     #[cold]
     fn select_app_by_host(&mut self, request: &Head) -> Result<Rc<WorkerConfig>, CloseAction> {
-        let Some(binding) = self.listener.port.for_host(Some(headers::host_of(request))) else {
+        let binding = self
+            .listener
+            .port
+            .for_request(request)
+            .map_err(|AmbiguousPath| CloseAction::Respond(Bytes::from_static(AMBIGUOUS_PATH)))?;
+        let Some(binding) = binding else {
             self.worker.limit_metrics.unclaimed_host.inc();
             // RFC 9110 §15.5.20: with TLS, another connection with a different server name may reach that host.
-            let response = if self.client_info.is_secure { MISDIRECTED } else { NOT_FOUND };
+            let is_misdirected = self.client_info.is_secure
+                && self.listener.port.for_host(Some(headers::host_of(request))).is_none();
+            let response = if is_misdirected { MISDIRECTED } else { NOT_FOUND };
             return Err(CloseAction::Respond(Bytes::from_static(response)));
         };
         let worker_config = binding.choose_for_request(&self.worker, &mut self.client_info, request);
@@ -588,6 +595,9 @@ fn parse_status(response: &[u8]) -> u16 {
 
 const BAD_REQUEST: &[u8] = b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: 18\r\n\
     Connection: close\r\n\r\nmalformed request\n";
+const AMBIGUOUS_PATH: &[u8] =
+    b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: 22\r\n\
+    Connection: close\r\n\r\nthe path is ambiguous\n";
 const NOT_FOUND: &[u8] = b"HTTP/1.1 404 Not Found\r\nContent-Type: text/plain\r\nContent-Length: 13\r\n\
     Connection: close\r\n\r\nno such host\n";
 const MISDIRECTED: &[u8] =

@@ -162,7 +162,7 @@ impl Redirect {
         };
         let expanded = self.path.as_ref().map(|template| {
             let mut path = Vec::new();
-            template.expand(request, TemplateInput { client_info, identity: None, claims: None }, &mut path);
+            template.expand(request, TemplateInput::new(client_info), &mut path);
             String::from_utf8_lossy(&path).into_owned()
         });
         let path = expanded.as_deref().or(path.as_deref()).or(sent_path).unwrap_or(request_path);

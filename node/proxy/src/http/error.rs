@@ -2,6 +2,7 @@
 
 use std::{borrow::Cow, sync::Arc};
 
+use flotilla_http::h1::BodyError;
 use http::StatusCode;
 
 use super::{direct_response::LocalResponse, headers::BadRequest};
@@ -19,6 +20,8 @@ pub(crate) enum ProxyError {
     NoTarget,
     /// The limit on requests in flight is reached, and the queue was full or the wait timed out.
     ConcurrencyLimited,
+    /// The memory for buffered request bodies is used up.
+    BufferFull,
     /// The client exceeded the app's rate limit.
     RateLimited(RateLimited),
     /// The client's address is not allowed for this app.
@@ -58,6 +61,7 @@ impl ProxyError {
             ProxyError::NoRoute => (404, "no route\n"),
             ProxyError::NoTarget => (503, "no target available\n"),
             ProxyError::ConcurrencyLimited => (503, "too many concurrent requests\n"),
+            ProxyError::BufferFull => (503, "too many request bodies are being buffered\n"),
             ProxyError::RateLimited(_) => (429, "too many requests\n"),
             ProxyError::AddressDenied => (403, "client address not allowed\n"),
             ProxyError::Unreachable => (502, "failed to connect to a target\n"),
@@ -85,6 +89,7 @@ impl ProxyError {
             | ProxyError::BodyTooLarge
             | ProxyError::MalformedBody
             | ProxyError::UploadTimeout
+            | ProxyError::BufferFull
             | ProxyError::AddressDenied
             | ProxyError::ClientDisconnected
             | ProxyError::Aborted => true,
@@ -112,7 +117,7 @@ impl ProxyError {
             ProxyError::BodyTooLarge => Reason::TooLarge,
             ProxyError::NoRoute => Reason::NoRoute,
             ProxyError::NoTarget => Reason::NoTarget,
-            ProxyError::ConcurrencyLimited => Reason::Busy,
+            ProxyError::ConcurrencyLimited | ProxyError::BufferFull => Reason::Busy,
             ProxyError::RateLimited(_) => Reason::RateLimited,
             ProxyError::AddressDenied => Reason::Denied,
             ProxyError::Unreachable => Reason::Unreachable,
@@ -149,9 +154,10 @@ impl ProxyError {
     /// The value of the `Retry-After` header, in seconds; `None` omits it.
     pub(crate) fn retry_after(&self) -> Option<u64> {
         match self {
-            ProxyError::ConcurrencyLimited | ProxyError::AuthUnavailable | ProxyError::UpstreamRefused => {
-                Some(1)
-            }
+            ProxyError::ConcurrencyLimited
+            | ProxyError::BufferFull
+            | ProxyError::AuthUnavailable
+            | ProxyError::UpstreamRefused => Some(1),
             ProxyError::RateLimited(RateLimited { retry_after }) => Some(retry_after.as_secs() + 1),
             ProxyError::BadRequest(_)
             | ProxyError::BodyTooLarge
@@ -216,6 +222,18 @@ impl From<ConnectError> for ProxyError {
             ConnectError::Failed => ProxyError::Unreachable,
             ConnectError::Timeout => ProxyError::ConnectTimeout,
             ConnectError::Aborted => ProxyError::Aborted,
+        }
+    }
+}
+
+/// Converts a failure to read the request body.
+impl From<BodyError> for ProxyError {
+    fn from(error: BodyError) -> ProxyError {
+        match error {
+            BodyError::TooLarge => ProxyError::BodyTooLarge,
+            BodyError::Framing => ProxyError::MalformedBody,
+            BodyError::Filter => ProxyError::FilterFailed,
+            BodyError::Incomplete => ProxyError::ClientDisconnected,
         }
     }
 }

@@ -24,7 +24,12 @@ use super::{
     rewrite::is_editable,
     upstream::is_grpc,
 };
-use crate::{config::FilterFailure, generation::state::WorkerConfig, runtime::clock::Expiry, worker::Worker};
+use crate::{
+    config::FilterFailure,
+    generation::{policy::Policy, state::WorkerConfig},
+    runtime::clock::Expiry,
+    worker::Worker,
+};
 
 pub(super) use flotilla_filter::Direction;
 
@@ -105,10 +110,11 @@ impl FilterChain {
         worker_config: &Rc<WorkerConfig>,
         request: &Head,
         info: RequestInfo,
+        policy: &Policy,
         deadline: &Deadline,
     ) -> Result<FilterChain, ProxyError> {
         let context = Arc::new(FilterContext::new(info, request.clone()));
-        let filters = &worker_config.local.filters;
+        let filters = policy.filters.iter().map(|index| &worker_config.local.filters[*index]);
         let mut chain = FilterChain {
             worker: Rc::clone(worker),
             worker_config: Rc::clone(worker_config),

@@ -14,6 +14,7 @@ use self::{
         Destination, RoutedRequest, authorize, client_certificate, limit_rate, match_route, normalize, parse,
         proxy_headers, request_filters, restrict, rewrite,
     },
+    buffer::{Reservation, buffer_body},
     downstream::DownstreamBody,
     respond::{
         ResponseKind, response_filters, response_headers, send_local_response, stream_body, switch_protocols,
@@ -48,6 +49,7 @@ use crate::{
 };
 
 mod admit;
+mod buffer;
 mod downstream;
 mod respond;
 
@@ -66,8 +68,19 @@ pub(crate) struct RequestBuffers {
     response_writer: MessageWriter,
     /// Response headers set by an external authorization service.
     pub(super) auth_headers: HeaderMutations,
-    /// The claims of the request's verified JWT, if it has one.
-    pub(super) claims: Option<Box<Claims>>,
+    /// `None` unless a policy of the app needs it.
+    pub(super) policy_state: Option<Box<RequestPolicyState>>,
+}
+
+/// What CORS, JWT authentication and request buffering keep for one request.
+#[derive(Default)]
+pub(super) struct RequestPolicyState {
+    /// The request's `Origin` as the client sent it.
+    origin: Option<Box<[u8]>>,
+    /// The claims of the request's verified JWT.
+    pub(super) claims: Option<Claims>,
+    /// The memory that the buffered request body takes from the worker's budget.
+    body_memory: Option<Reservation>,
 }
 
 impl Recycle for RequestBuffers {
@@ -80,7 +93,7 @@ impl Recycle for RequestBuffers {
             download,
             response_writer,
             auth_headers,
-            claims,
+            policy_state,
         } = self;
         request.recycle();
         response.recycle();
@@ -89,7 +102,7 @@ impl Recycle for RequestBuffers {
         download.recycle();
         response_writer.recycle();
         auth_headers.clear();
-        *claims = None;
+        *policy_state = None;
     }
 }
 
@@ -118,9 +131,7 @@ struct Exchange {
     original_path: Option<Box<OriginalPath>>,
     /// The cookie that names the chosen pool, if the route is sticky by cookie.
     pool_cookie: Option<Arc<PoolCookie>>,
-    /// The request's `Origin` as the client sent it, if the app uses CORS.
-    origin: Option<Box<[u8]>>,
-    /// Whether the proxy responds to this CORS preflight request itself.
+    /// Whether this is a CORS preflight request, whose response gets no further CORS headers.
     is_preflight: bool,
     /// The status code that is recorded for the request.
     status: u16,
@@ -168,7 +179,6 @@ impl Exchange {
             route: None,
             original_path: None,
             pool_cookie: None,
-            origin: None,
             is_preflight: false,
             // As in nginx, 499 is recorded if the client disconnects before it receives a response.
             status: 499,
@@ -198,8 +208,8 @@ impl Exchange {
     /// Whether the request meets auth providers, WebAssembly filters or tower layers, any of which may check the credentials
     /// of a request.
     fn checks_credentials(&self) -> bool {
-        let local = &self.worker_config.local;
-        !self.policy().auth.is_empty() || !local.filters.is_empty() || local.layers.is_some()
+        let policy = self.policy();
+        !policy.auth.is_empty() || !policy.filters.is_empty() || self.worker_config.local.layers.is_some()
     }
 
     /// Whether this response turns the connection into a tunnel.
@@ -256,16 +266,20 @@ pub(crate) async fn serve_request<C: Downstream>(
         let mut destination = match_route(connection, exchange, &mut bufs.request, parsed, path)?;
         // Access.
         if exchange.worker_config.local.generation.policies.differ_by_route() {
-            restrict(connection, exchange, &mut bufs.upload, body)?;
+            restrict(connection, exchange, bufs, body)?;
         }
         client_certificate(connection, exchange, &mut bufs.request);
         limit_rate(connection, exchange, &bufs.request)?;
         if exchange.checks_credentials() {
             Box::pin(authorize(connection, exchange, bufs)).await?;
         }
+        // Buffer the request body.
+        if exchange.policy().buffers_requests {
+            Box::pin(buffer_body(connection, exchange, bufs, &mut destination)).await?;
+        }
         // Filters, which see the forwarded headers and the request id.
         proxy_headers(connection, exchange, &mut bufs.request, &mut destination)?;
-        if !exchange.worker_config.local.filters.is_empty() {
+        if !exchange.policy().filters.is_empty() {
             Box::pin(request_filters(connection, exchange, &mut bufs.request, &mut destination)).await?;
         }
         let routed = match destination {
@@ -336,8 +350,8 @@ fn forward_upstream<C: Downstream>(
             }
         };
         // All decisions on the path are made. The signature must cover what the target receives.
-        if let Some(original) = exchange.original_path.take_if(|path| path.normalized == request.path()) {
-            request.set_path_before_query(&original.sent);
+        if let Some(original) = exchange.original_path.take() {
+            original.restore(request);
         }
         if let Some(host) = worker_config.local.generation.pools[routed.pool]
             .config
@@ -393,7 +407,10 @@ fn forward_upstream<C: Downstream>(
             owner: Some(ConnectionOwner { connections: private_conns, address: &client_info.ip }),
         };
         let hedge = policy.retry.hedge.as_ref().filter(|_| req.is_replayable);
-        let result = match hedge.filter(|_| !exchange.is_upgrade) {
+        // Another endpoint would respond without the state of a sticky session.
+        let result = match hedge
+            .filter(|_| !exchange.is_upgrade && !worker_config.local.pools[routed.pool].is_sticky())
+        {
             None => send_upstream(&worker, &worker_config, deadline, req, &mut source).await,
             Some(hedge) => {
                 Box::pin(send_hedged(&worker, &worker_config, deadline, req, hedge, &mut source)).await
@@ -412,6 +429,17 @@ fn forward_upstream<C: Downstream>(
         }
         if let Some(cookie) = &exchange.pool_cookie {
             cookie.add_to(response);
+        }
+        let pool = &worker_config.local.pools[routed.pool];
+        if pool.is_sticky()
+            && let Some(sticky) = &pool.view(&worker).sticky
+        {
+            sticky.set_cookie(
+                routed.hash_key,
+                &upstream_response.in_flight.0.address,
+                client_info.is_secure(),
+                response,
+            );
         }
         Ok((upstream_response, layered))
     }

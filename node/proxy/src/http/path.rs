@@ -9,7 +9,7 @@
 
 use std::borrow::Cow;
 
-use flotilla_http::byte_set::ByteSet;
+use flotilla_http::{byte_set::ByteSet, head::Head};
 
 /// Maximum number of ways in which upstream servers may interpret one path, and maximum total size of the resulting
 /// paths. A path beyond either limit counts as ambiguous: each interpretation is routed, so a short request could
@@ -28,6 +28,24 @@ pub(crate) struct OriginalPath {
     /// The normalised form of the path that the client sent. If the request head later has a different path, a filter
     /// or a layer has replaced it.
     pub(crate) normalized: String,
+}
+
+impl OriginalPath {
+    /// Replaces the path of a request with its normalised form. Returns the original if that differs.
+    pub(crate) fn normalize(request: &mut Head) -> Option<Box<OriginalPath>> {
+        let sent = request.path();
+        let normalized = Some(normalize(sent)).filter(|normalized| normalized != sent)?;
+        let original = OriginalPath { sent: sent.to_owned(), normalized: normalized.into_owned() };
+        request.set_path_before_query(&original.normalized);
+        Some(Box::new(original))
+    }
+
+    /// Puts the original path back into a request, unless the path has been replaced since it was normalised.
+    pub(crate) fn restore(&self, request: &mut Head) {
+        if self.normalized == request.path() {
+            request.set_path_before_query(&self.sent);
+        }
+    }
 }
 
 /// Whether a path is normalised and has only one interpretation. For most requests this scan is the only cost.

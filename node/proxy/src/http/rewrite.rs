@@ -103,6 +103,8 @@ pub(crate) struct HeaderEdits {
     templates: Vec<Option<Template>>,
     /// For requests: the distinct names in `to_remove`, `to_add` and `secrets`.
     protected: Vec<Box<str>>,
+    /// For requests: whether a value has the placeholder `{request_id}`.
+    pub(crate) uses_request_id: bool,
 }
 
 impl HeaderEdits {
@@ -112,7 +114,8 @@ impl HeaderEdits {
         pattern: Option<&Regex>,
     ) -> Result<HeaderEdits, EditError> {
         let edits = HeaderEdits::compile(config)?;
-        let templates = edits.to_add.iter().map(|(_, value)| Template::for_header(value, pattern)).collect();
+        let templates: Vec<_> =
+            edits.to_add.iter().map(|(_, value)| Template::for_header(value, pattern)).collect();
         let names = edits
             .to_remove
             .iter()
@@ -124,7 +127,8 @@ impl HeaderEdits {
                 protected.push(name.into());
             }
         }
-        Ok(HeaderEdits { templates, protected, ..edits })
+        let uses_request_id = templates.iter().flatten().any(Template::uses_request_id);
+        Ok(HeaderEdits { templates, protected, uses_request_id, ..edits })
     }
 
     pub(crate) fn compile(config: &EditConfig) -> Result<HeaderEdits, EditError> {

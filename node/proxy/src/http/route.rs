@@ -21,7 +21,7 @@ use super::{
     path,
     rewrite::{EditError, HeaderEdits, Rewrite},
 };
-use crate::config::{MirrorConfig, PathMatch, RouteConfig, RouteTo};
+use crate::config::{AppConfig, MirrorConfig, PathMatch, RateKey, RouteConfig, RouteTo};
 use alternate_encodings::Spellings;
 pub(crate) use ambiguity::{PathConsumers, SafePath};
 use matcher::{Matchers, compile_route_pattern};
@@ -203,6 +203,14 @@ impl Router {
             .flat_map(HashMap::values_mut);
         by_host.chain([&mut router.any_host]).for_each(|list| list.index_paths(&router.rules));
         Ok(router)
+    }
+
+    /// Compiles the routes of an app. Pool indexes follow the order of `config.pools`.
+    pub(crate) fn for_app(config: &AppConfig) -> Result<Self, CompileError> {
+        let pools: Vec<String> = config.pools.keys().cloned().collect();
+        let form = if config.raw_paths { PathForm::Raw } else { PathForm::Normalized };
+        let is_limited_by_route = config.limits.rate.as_ref().is_some_and(|rate| rate.key == RateKey::Route);
+        Ok(Self::compile(&config.routes, &pools, form)?.with_per_route_rate_limit(is_limited_by_route))
     }
 
     /// Sets whether the app's rate limit counts requests by route.

@@ -260,7 +260,7 @@ pub const FAMILIES: &[(&str, &[Family])] = &[
                 "flotilla_access_refused_total",
                 &[
                     APP,
-                    ("guard", &["basic", "jwt", "forward", "ext_authz"]),
+                    ("guard", &["basic", "api_key", "jwt", "forward", "ext_authz"]),
                     ("reason", &["denied", "failed"]),
                 ],
                 "Requests rejected by authentication or authorization; `failed` means that the check could not be completed in time",

@@ -81,6 +81,8 @@ pub(crate) struct DownstreamInfo {
 pub(crate) struct TlsSession {
     pub(crate) alpn: Option<Vec<u8>>,
     pub(crate) version: Option<TlsVersion>,
+    /// `None` for QUIC, whose library does not report the cipher suite.
+    pub(crate) cipher: Option<rustls::CipherSuite>,
     /// Server name (SNI) that the client sent.
     pub(crate) name: Option<String>,
     /// The verified client certificate, in DER.

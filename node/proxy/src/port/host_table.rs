@@ -4,7 +4,7 @@
 //! hundred thousand copies only a few hundred entries.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeMap, HashMap},
     hash::{BuildHasher, RandomState},
     sync::Arc,
 };
@@ -12,54 +12,65 @@ use std::{
 use super::{HostClaim, PortBinding};
 use crate::http::{
     headers::without_port,
+    path,
     route::{HOST_BYTES_MAX, normalize_host},
 };
 
 const SHARDS: usize = 256;
 
-type Shard = HashMap<Box<str>, Arc<PortBinding>>;
+/// The apps that serve parts of one host, by path prefix.
+type PathPrefixes = BTreeMap<Box<str>, Arc<PortBinding>>;
 
 #[derive(Clone, Default)]
 pub(crate) struct HostTable {
-    exact: ShardedMap,
+    exact: ShardedMap<Arc<PortBinding>>,
     /// The apps for wildcard host names like `*.example.com`, keyed by `example.com`.
-    by_suffix: ShardedMap,
+    by_suffix: ShardedMap<Arc<PortBinding>>,
     /// The apps for wildcard host names like `api.*`, keyed by `api`.
-    by_prefix: ShardedMap,
+    by_prefix: ShardedMap<Arc<PortBinding>>,
+    /// The apps for claims like `example.com/api`, keyed by `example.com`.
+    by_path: ShardedMap<PathPrefixes>,
 }
 
-#[derive(Clone, Default)]
-struct ShardedMap {
+/// The error for a path that belongs to different apps, depending on how a server interprets it.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct AmbiguousPath;
+
+#[derive(Clone)]
+struct ShardedMap<T> {
     /// The copy-on-write shards of the map from host names to apps; empty as long as there are no names.
-    shards: Vec<Arc<Shard>>,
+    shards: Vec<Arc<HashMap<Box<str>, T>>>,
     len: usize,
     hasher: RandomState,
 }
 
 impl HostTable {
     pub(crate) fn insert(&mut self, claim: &HostClaim, binding: &Arc<PortBinding>) {
-        if let Some((map, name)) = self.map(claim) {
-            map.insert(name, binding);
-        }
+        self.set(claim, Some(Arc::clone(binding)));
     }
 
     pub(crate) fn remove(&mut self, claim: &HostClaim) {
-        if let Some((map, name)) = self.map(claim) {
-            map.remove(name);
-        }
+        self.set(claim, None);
     }
 
-    fn map<'a>(&mut self, claim: &'a HostClaim) -> Option<(&mut ShardedMap, &'a str)> {
+    fn set(&mut self, claim: &HostClaim, binding: Option<Arc<PortBinding>>) {
         match claim {
-            HostClaim::Any => None,
-            HostClaim::Exact(name) => Some((&mut self.exact, name)),
-            HostClaim::Suffix(name) => Some((&mut self.by_suffix, name)),
-            HostClaim::Prefix(name) => Some((&mut self.by_prefix, name)),
+            HostClaim::Any => {}
+            HostClaim::Exact(name) => self.exact.set(name, binding),
+            HostClaim::Suffix(name) => self.by_suffix.set(name, binding),
+            HostClaim::Prefix(name) => self.by_prefix.set(name, binding),
+            HostClaim::Path(claim) => {
+                let (name, prefix) = flotilla_spec::split_claim(claim);
+                let mut prefixes = self.by_path.get(name).cloned().unwrap_or_default();
+                prefixes.remove(prefix);
+                prefixes.extend(binding.map(|binding| (prefix.into(), binding)));
+                self.by_path.set(name, Some(prefixes).filter(|prefixes| !prefixes.is_empty()));
+            }
         }
     }
 
-    /// Finds the app for `host`, which may be in any case and have a port. An exact name is preferred, then the longest
-    /// suffix, then the longest prefix.
+    /// Finds the app for the whole of `host`, which may be in any case and have a port. An exact name is preferred, then
+    /// the longest suffix, then the longest prefix.
     pub(crate) fn find(&self, host: &str) -> Option<&Arc<PortBinding>> {
         let mut lower = [0; HOST_BYTES_MAX];
         let host = normalize_host(without_port(host), &mut lower)?;
@@ -71,32 +82,67 @@ impl HostTable {
         let by_prefix = || dots().rev().find_map(|dot| self.by_prefix.get(&host[..dot]));
         by_suffix().or_else(by_prefix)
     }
+
+    /// Finds the app for a TLS handshake: that of the whole host, or else that of its first path prefix.
+    pub(crate) fn find_for_handshake(&self, host: &str) -> Option<&Arc<PortBinding>> {
+        self.find(host).or_else(|| self.path_prefixes(host)?.values().next())
+    }
+
+    /// Finds the app for a request: that of the longest matching path prefix, or else that of the whole host. `path` is
+    /// as the client sent it.
+    pub(crate) fn find_for_request(
+        &self,
+        host: &str,
+        path: &str,
+    ) -> Result<Option<&Arc<PortBinding>>, AmbiguousPath> {
+        let Some(prefixes) = self.path_prefixes(host) else { return Ok(self.find(host)) };
+        let app_of = |path: &str| {
+            let mut ends = path.match_indices('/').map(|(slash, _)| slash).chain([path.len()]).rev();
+            ends.find_map(|end| prefixes.get(&path[..end])).or_else(|| self.find(host))
+        };
+        let app = app_of(&path::normalize(path));
+        // Two apps may have the same targets, so a path must not reach one app's prefix through the other's access rules.
+        let is_same_app = |other: String| app_of(&other).map(Arc::as_ptr) == app.map(Arc::as_ptr);
+        let is_unambiguous =
+            path::is_plain(path) || path::interpretations(path).is_some_and(|mut all| all.all(is_same_app));
+        if is_unambiguous { Ok(app) } else { Err(AmbiguousPath) }
+    }
+
+    fn path_prefixes(&self, host: &str) -> Option<&PathPrefixes> {
+        if self.by_path.len == 0 {
+            return None;
+        }
+        self.by_path.get(normalize_host(without_port(host), &mut [0; HOST_BYTES_MAX])?)
+    }
 }
 
-impl ShardedMap {
-    fn get(&self, name: &str) -> Option<&Arc<PortBinding>> {
+impl<T> Default for ShardedMap<T> {
+    fn default() -> Self {
+        Self { shards: Vec::new(), len: 0, hasher: RandomState::new() }
+    }
+}
+
+impl<T: Clone> ShardedMap<T> {
+    fn get(&self, name: &str) -> Option<&T> {
         if self.len == 0 {
             return None;
         }
         self.shards[self.shard(name)].get(name)
     }
 
-    fn insert(&mut self, name: &str, binding: &Arc<PortBinding>) {
+    /// Sets the value of a name, or removes the name for `None`.
+    fn set(&mut self, name: &str, value: Option<T>) {
         if self.shards.is_empty() {
             self.shards = vec![Arc::default(); SHARDS];
         }
         let shard = self.shard(name);
-        let previous = Arc::make_mut(&mut self.shards[shard]).insert(name.into(), Arc::clone(binding));
-        self.len += usize::from(previous.is_none());
-    }
-
-    fn remove(&mut self, name: &str) {
-        if self.len == 0 {
-            return;
-        }
-        let shard = self.shard(name);
-        let removed = Arc::make_mut(&mut self.shards[shard]).remove(name);
-        self.len -= usize::from(removed.is_some());
+        let shard = Arc::make_mut(&mut self.shards[shard]);
+        self.len -= shard.len();
+        match value {
+            Some(value) => shard.insert(name.into(), value),
+            None => shard.remove(name),
+        };
+        self.len += shard.len();
     }
 
     fn shard(&self, name: &str) -> usize {
@@ -166,5 +212,36 @@ mod tests {
         check(&after, "a.example.com", "");
         check(&after, "b.example.com", "b");
         check(&after, "c.example.com", "c");
+    }
+
+    #[test]
+    fn the_longest_path_prefix_wins_unless_a_server_could_read_the_path_as_that_of_another_app() {
+        let mut table = HostTable::default();
+        for claim in ["a.example/", "A.example./api/", "a.example/api/v2", "b.example/x", "b.example/Y"] {
+            table.insert(&HostClaim::parse(claim), &Arc::new(PortBinding::new(&claim.into())));
+        }
+        for (host, path, expected) in [
+            ("a.example", "/", Ok(Some("a.example/"))),
+            ("a.example", "/apix", Ok(Some("a.example/"))),
+            ("A.example:443", "/api", Ok(Some("A.example./api/"))),
+            ("a.example", "/%61pi/a%2Fb", Ok(Some("A.example./api/"))),
+            ("a.example", "/api/v2/", Ok(Some("a.example/api/v2"))),
+            ("a.example", "/api/../admin", Err(AmbiguousPath)),
+            ("a.example", "/api%2Fadmin", Err(AmbiguousPath)),
+            ("a.example", "/api;x/admin", Err(AmbiguousPath)),
+            ("b.example", "/Y", Ok(Some("b.example/Y"))),
+            ("b.example", "/y", Ok(None)),
+        ] {
+            assert_eq!(
+                table.find_for_request(host, path).map(|app| app.map(|app| &*app.app)),
+                expected,
+                "{host}{path}"
+            );
+        }
+        assert_eq!(&*table.find_for_handshake("a.example").unwrap().app, "a.example/");
+        table.remove(&HostClaim::parse("b.example/Y"));
+        assert_eq!(&*table.find_for_handshake("b.example").unwrap().app, "b.example/x");
+        table.remove(&HostClaim::parse("b.example/x"));
+        assert!(table.find_for_handshake("b.example").is_none());
     }
 }

@@ -19,13 +19,17 @@ pub(crate) enum HostClaim {
     Suffix(Box<str>),
     /// A host name with a trailing wildcard, such as `api.*`, stored as `api`.
     Prefix(Box<str>),
+    /// The requests to a host name below a path prefix, stored as written: `example.com/api`.
+    Path(Box<str>),
 }
 
 impl HostClaim {
-    pub(crate) fn parse(name: &str) -> HostClaim {
+    pub(crate) fn parse(claim: &str) -> HostClaim {
+        let (name, path) = flotilla_spec::split_claim(claim);
         let name = ip_host::normalize(name);
         let name = name.strip_suffix('.').unwrap_or(&name);
         match (name.strip_prefix("*."), name.strip_suffix(".*")) {
+            _ if !path.is_empty() => HostClaim::Path([name, path].concat().into()),
             (Some(suffix), _) => HostClaim::Suffix(suffix.into()),
             (None, Some(prefix)) => HostClaim::Prefix(prefix.into()),
             (None, None) => HostClaim::Exact(name.into()),
@@ -37,7 +41,7 @@ impl fmt::Display for HostClaim {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             HostClaim::Any => write!(f, "any host"),
-            HostClaim::Exact(name) => write!(f, "host `{name}`"),
+            HostClaim::Exact(name) | HostClaim::Path(name) => write!(f, "host `{name}`"),
             HostClaim::Suffix(name) => write!(f, "host `*.{name}`"),
             HostClaim::Prefix(name) => write!(f, "host `{name}.*`"),
         }
@@ -99,6 +103,7 @@ impl SharedSettings<'_> {
             proxy_protocol,
             trusted_proxies,
             hosts: _,
+            pool: _,
             answers: _,
             socket,
             // This may differ between apps, because the request's host already identifies the app.

@@ -29,6 +29,13 @@ impl Buffer {
         Buffer { memory, len: bytes.len() }
     }
 
+    /// Makes a buffer of `bytes` without copying them. Its capacity is at least that of a pooled buffer.
+    pub(crate) fn from_vec(mut bytes: Vec<u8>) -> Buffer {
+        let len = bytes.len();
+        bytes.resize(len.max(BUFFER_BYTES), 0);
+        Buffer { memory: bytes.into_boxed_slice(), len }
+    }
+
     pub(crate) fn is_full(&self) -> bool {
         self.len == self.memory.len()
     }

@@ -77,6 +77,13 @@ impl ReadBuffer {
         true
     }
 
+    /// Puts `bytes` before the unconsumed bytes, so that they are read again.
+    pub(crate) fn prepend(&mut self, mut bytes: Vec<u8>, buffers: &ReadBufferPool) {
+        bytes.extend_from_slice(self.bytes());
+        std::mem::replace(self, ReadBuffer { buffer: Some(Buffer::from_vec(bytes)), start: 0 })
+            .return_to_pool(buffers);
+    }
+
     /// Copies out the unconsumed bytes and returns the buffer to the pool.
     pub(crate) fn into_bytes(self, buffers: &ReadBufferPool) -> Bytes {
         let bytes = Bytes::copy_from_slice(self.bytes());

@@ -15,7 +15,7 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
-use crate::{config::Limits, net::address::Address};
+use crate::{config::AppConfig, net::address::Address};
 
 /// The concurrency limit state of one app: its in-flight and pending requests and sessions, across all config
 /// generations.
@@ -68,9 +68,10 @@ struct Waiter {
 }
 
 impl ConcurrencyLimits {
-    /// Whether `limits` configures any concurrency limit.
-    pub(crate) fn is_configured(limits: &Limits) -> bool {
-        limits.max_in_flight > 0 || limits.target_soft > 0 || limits.target_hard > 0
+    /// Whether an app or one of its pools has a concurrency limit.
+    pub(crate) fn is_configured(config: &AppConfig) -> bool {
+        config.limits.max_in_flight > 0
+            || config.pools.values().any(|pool| pool.target_limits(&config.limits) != (0, 0))
     }
 
     pub(crate) fn pool(&self, name: &str) -> Arc<PoolLimits> {

@@ -2,6 +2,7 @@
 
 use std::{cell::RefCell, rc::Rc, sync::Arc};
 
+use flotilla_http::head::Head;
 use tokio_util::sync::DropGuard;
 
 use crate::{
@@ -12,6 +13,7 @@ use crate::{
         balance::{Balance, Candidates, Strategies},
         concurrency_limit::{ConcurrencyLimits, Permit, PoolLimits, Semaphore, WaitQueue, pick_spillover},
         conn_pool::LocalEndpoint,
+        sticky::StickySessions,
         worker_apps::LocalApps,
     },
     worker_services::Services,
@@ -29,6 +31,7 @@ pub(crate) struct LocalPool {
     upstream: Arc<Upstream>,
     apps: Rc<LocalApps>,
     pub(crate) app: Arc<str>,
+    name: Box<str>,
     pub(crate) config: Arc<PoolConfig>,
     transport: Option<Arc<UpstreamTransport>>,
     balance: Box<dyn Balance>,
@@ -64,6 +67,8 @@ pub(crate) struct EndpointView {
     pub(crate) endpoints: Vec<Rc<LocalEndpoint>>,
     /// Requests and sessions in progress at each endpoint, across all workers; empty if they are not limited.
     semaphores: Vec<Arc<Semaphore>>,
+    /// The cookie values of the endpoints; `None` unless the pool has sticky sessions.
+    pub(crate) sticky: Option<Box<StickySessions>>,
 }
 
 impl LocalPool {
@@ -76,17 +81,18 @@ impl LocalPool {
     ) -> LocalPool {
         let balance = strategies.get(&pool.config.balance.strategy);
         let balance = balance.expect("the strategy was looked up when the generation was compiled");
-        let limits = &config.limits;
-        let bounds = concurrency_limits.filter(|_| limits.target_soft > 0 || limits.target_hard > 0);
+        let (soft, hard) = pool.config.target_limits(&config.limits);
+        let bounds = concurrency_limits.filter(|_| soft > 0 || hard > 0);
         LocalPool {
             limits: bounds.map(|concurrency_limits| EndpointLimits {
                 pool: concurrency_limits.pool(&pool.name),
-                soft: limits.target_soft,
-                hard: limits.target_hard,
+                soft,
+                hard,
             }),
             upstream: Arc::clone(&pool.upstream),
             apps,
             app: Arc::clone(&config.app),
+            name: pool.name.clone(),
             config: Arc::clone(&pool.config),
             tracks_latency: balance.wants_latency(),
             has_target_metrics: config.metrics >= MetricsDetail::Target,
@@ -97,6 +103,7 @@ impl LocalPool {
                 set: Arc::default(),
                 endpoints: Vec::new(),
                 semaphores: Vec::new(),
+                sticky: None,
             })),
         }
     }
@@ -106,7 +113,10 @@ impl LocalPool {
     pub(crate) fn view(&self, services: &Services) -> Rc<EndpointView> {
         let set = self.upstream.set().load();
         let mut view = self.view.borrow_mut();
-        if !Arc::ptr_eq(&view.set, &set) {
+        let has_old_key = |sticky: &StickySessions| {
+            self.config.sticky_cookie.as_ref().is_some_and(|config| !sticky.is_current(config))
+        };
+        if !Arc::ptr_eq(&view.set, &set) || view.sticky.as_deref().is_some_and(has_old_key) {
             let local = |endpoint| {
                 self.apps.endpoint(services, &self.app, endpoint, &self.config, self.transport.as_ref())
             };
@@ -115,7 +125,12 @@ impl LocalPool {
                 None => Vec::new(),
                 Some(bounds) => set.endpoints.iter().map(|one| bounds.pool.semaphore(&one.address)).collect(),
             };
-            *view = Rc::new(EndpointView { set: Arc::clone(&set), endpoints, semaphores });
+            let sticky = self
+                .config
+                .sticky_cookie
+                .as_ref()
+                .map(|config| Box::new(StickySessions::new(config, &self.app, &self.name, &set)));
+            *view = Rc::new(EndpointView { set: Arc::clone(&set), endpoints, semaphores, sticky });
         }
         Rc::clone(&view)
     }
@@ -140,12 +155,24 @@ impl LocalPool {
         self.wants_key.then_some(&self.config.balance.hash_on)
     }
 
+    pub(crate) fn is_sticky(&self) -> bool {
+        self.config.sticky_cookie.is_some()
+    }
+
+    /// Returns the balancing key of the request's sticky session; `None` if it has none in this pool.
+    #[inline]
+    pub(crate) fn sticky_session(&self, services: &Services, request: &Head) -> Option<u64> {
+        self.config.sticky_cookie.as_ref()?;
+        self.view(services).sticky.as_ref()?.session_of(request)
+    }
+
     /// Returns the queue of requests and sessions that wait for capacity in this pool.
     pub(crate) fn wait_queue(&self) -> Option<&Arc<WaitQueue>> {
         self.limits.as_ref().map(|bounds| &bounds.pool.queue)
     }
 
-    /// Picks an endpoint that was not tried yet, and acquires a permit for it if concurrency is limited.
+    /// Picks an endpoint that was not tried yet, and acquires a permit for it if concurrency is limited. `key` is
+    /// that of a sticky session, or the hash key.
     pub(crate) fn pick(
         &self,
         services: &Services,
@@ -153,6 +180,11 @@ impl LocalPool {
         key: Option<u64>,
         tried: &[u32],
     ) -> Result<(u32, Option<Permit>), PickError> {
+        let pinned = view.sticky.as_ref().and_then(|sticky| sticky.endpoint(key?));
+        if let Some(endpoint) = pinned.filter(|endpoint| !tried.contains(endpoint)) {
+            // A session waits for its own endpoint, because no other has its state.
+            return Ok((endpoint, self.acquire_permit(view, endpoint)?));
+        }
         let random = services.random();
         let chosen = self.strategy_pick(services, view, key, tried, random).ok_or(PickError::NoEndpoint)?;
         let Some(&EndpointLimits { soft, hard, .. }) = self.limits.as_ref() else {

@@ -572,6 +572,10 @@ impl PoolTask {
                     stats: endpoint_state.stats.clone(),
                     down_token: endpoint_state.session_token.clone(),
                     is_half_open: endpoint_state.circuit.state.is_half_open(),
+                    keeps_sessions: self.config.sticky_cookie.is_some()
+                        && endpoint_state.is_usable()
+                        && !endpoint_state.circuit.state.is_open()
+                        && !endpoint_state.circuit.state.is_half_open(),
                     dual_stack: (family != FamilyPreference::SingleStack).then_some(host),
                     ..Endpoint::new(address.clone(), target.label.clone(), weight)
                 });

@@ -4,7 +4,7 @@
 use crate::{
     AbortOn, Autoscale, Backoff, Balance, Breaker, Compression, Cors, Hedge, Limits, Metrics, Mirror,
     Outlier, Policy, Rate, Redirect, Resolve, Retry, Rewrite, Rollout, RouteLimits, RouteTimeouts,
-    SocketOptions, TcpKeepalive, Timeouts, Trace,
+    SocketOptions, StickyCookie, TcpKeepalive, Timeouts, Trace,
 };
 
 pub(super) fn resilience(resolve: &Resolve, outlier: &Outlier, breaker: Option<&Breaker>, retry: &Retry) {
@@ -44,6 +44,7 @@ pub(super) fn limits(timeouts: &Timeouts, limits: &Limits) {
         max_header_fields: _,
         max_requests_per_connection: _,
         max_body_size: _,
+        buffer_requests: _,
         max_in_flight: _,
         max_pending: _,
         pending_timeout: _,
@@ -119,7 +120,7 @@ pub(super) fn route_limits(timeouts: &RouteTimeouts, limits: &RouteLimits) {
         stream_idle: _,
         tunnel: _,
     } = timeouts;
-    let RouteLimits { max_body_size: _, rate: _ } = limits;
+    let RouteLimits { max_body_size: _, buffer_requests: _, rate: _ } = limits;
 }
 
 pub(super) fn cors(cors: &Cors) {
@@ -127,7 +128,14 @@ pub(super) fn cors(cors: &Cors) {
 }
 
 pub(super) fn balance(balance: &Balance) {
-    let Balance { policy, hash_on: _, slow_start: _, zone_aware: _, panic_threshold: _ } = balance;
+    let Balance {
+        policy,
+        hash_on: _,
+        slow_start: _,
+        zone_aware: _,
+        panic_threshold: _,
+        sticky_cookie: None | Some(StickyCookie { name: _, max_age: _, same_site: _ }),
+    } = balance;
     // A strategy only chooses among the app's own targets.
     let (Policy::P2c
     | Policy::PeakEwma

@@ -17,13 +17,14 @@ use crate::{
     units::{SizeText, format_duration},
 };
 
-always_a_table!(RouteTimeouts, RouteLimits, PoolUpstream);
+always_a_table!(RouteTimeouts, RouteLimits, PoolLimits, PoolUpstream);
 
 table!(RouteTimeouts {
     ; connect: MaybeDuration, request_body: MaybeDuration, response_header: MaybeDuration, request: MaybeDuration,
     stream_idle: MaybeDuration, tunnel: MaybeDuration
 } _this => Self::default());
-table!(RouteLimits { ; max_body_size: MaybeSize, rate: OneOrMany } _this => Self::default());
+table!(RouteLimits { ; max_body_size: MaybeSize, buffer_requests, rate: OneOrMany } _this => Self::default());
+table!(PoolLimits { ; target_soft, target_hard } _this => Self::default());
 table!(PoolUpstream {
     ; max_idle, warm, idle_timeout: MaybeDuration, tcp_keepalive, send_proxy, protocol, tls, host
 } _this => Self::default());

@@ -26,6 +26,8 @@ pub struct Filter {
     /// Maximum memory of the WebAssembly module per worker, in bytes.
     #[serde(deserialize_with = "units::size")]
     pub max_memory: u64,
+    /// Whether the filter applies to the whole app. Otherwise it applies only to the routes that list it.
+    pub enabled: bool,
 }
 
 /// The source of a filter's WebAssembly module.
@@ -60,6 +62,7 @@ impl Default for Filter {
             fail: FilterFailure::Closed,
             timeout: Duration::from_millis(100),
             max_memory: 64 << 20,
+            enabled: true,
         }
     }
 }

@@ -69,6 +69,8 @@ pub struct Limits {
     /// Largest size of a request body, in bytes.
     #[serde(deserialize_with = "units::size")]
     pub max_body_size: u64,
+    /// Whether request bodies are received completely before a target is picked. Requires `max_body_size`.
+    pub buffer_requests: bool,
     /// Largest number of HTTP requests in progress, over all targets. Further requests wait.
     pub max_in_flight: u32,
     /// Largest number of requests and sessions that may be queued for free capacity; further ones are rejected.
@@ -145,6 +147,7 @@ impl Default for Limits {
             max_header_fields: 100,
             max_requests_per_connection: 10_000,
             max_body_size: 0,
+            buffer_requests: false,
             max_in_flight: 0,
             max_pending: 1000,
             pending_timeout: Duration::from_secs(2),

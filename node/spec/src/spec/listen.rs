@@ -33,7 +33,7 @@ pub struct Listen {
     #[serde(default, deserialize_with = "units::networks")]
     pub trusted_proxies: Vec<IpNet>,
     /// Host names that the app serves on the port. Other apps may share the port with other names. Empty: see
-    /// [`crate::claims`].
+    /// [`crate::claims`]. On HTTP ports a name may have a path prefix, as in `shop.example/api`.
     #[serde(default)]
     pub hosts: Vec<String>,
     /// Largest number of open connections on the port, per node; 0 = no limit.
@@ -48,6 +48,9 @@ pub struct Listen {
     /// Written as `responses`. The released name `answers` is accepted too, and is the one that is serialised.
     #[serde(default, alias = "responses")]
     pub answers: u32,
+    /// The pool for the sessions of a TCP or UDP port; `None` = the app's `targets`.
+    #[serde(default)]
+    pub pool: Option<String>,
     /// Options of the listening sockets.
     #[serde(default)]
     pub socket: SocketOptions,
@@ -181,6 +184,7 @@ impl Default for Listen {
             trusted_proxies: Vec::new(),
             hosts: Vec::new(),
             answers: 0,
+            pool: None,
             socket: SocketOptions::default(),
             max_connections: 0,
             redirect_https: RedirectHttps::Off,

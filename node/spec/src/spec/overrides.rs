@@ -82,9 +82,19 @@ pub struct RouteLimits {
     /// Largest size of a request body, in bytes; 0 = no limit. `None`: the app's limit applies.
     #[serde(deserialize_with = "units::some_size")]
     pub max_body_size: Option<u64>,
+    /// Whether request bodies are received completely before a target is picked; `None` = as for the app.
+    pub buffer_requests: Option<bool>,
     /// Rate limits that apply in addition to the app's, written as one table or a list.
     #[serde(deserialize_with = "serde_impls::one_or_more")]
     pub rate: Vec<Rate>,
+}
+
+/// The limits per target address that a pool overrides; 0 = no limit, `None` = the app's limit.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct PoolLimits {
+    pub target_soft: Option<u32>,
+    pub target_hard: Option<u32>,
 }
 
 /// The [`UpstreamOptions`] that a pool overrides.
@@ -129,13 +139,14 @@ pub struct PoolSettings<'a> {
     pub outlier: &'a Outlier,
     pub breaker: Option<&'a Breaker>,
     pub upstream: UpstreamOptions,
+    pub limits: PoolLimits,
 }
 
 impl AppSpec {
     /// Returns the settings of every pool. The last is `default`, if the app has `targets`.
     pub fn pools(&self) -> impl Iterator<Item = PoolSettings<'_>> {
         let named = self.pool.iter().map(|(name, pool)| {
-            let Pool { targets, resolve, balance, check, outlier, breaker, upstream } = pool;
+            let Pool { targets, resolve, balance, check, outlier, breaker, upstream, limits } = pool;
             PoolSettings {
                 name,
                 targets,
@@ -145,6 +156,7 @@ impl AppSpec {
                 outlier: outlier.as_ref().unwrap_or(&self.outlier),
                 breaker: breaker.resolve(self.breaker.as_ref()),
                 upstream: upstream.resolve(&self.upstream),
+                limits: limits.clone(),
             }
         });
         named.chain((!self.targets.is_empty()).then(|| self.default_pool()))
@@ -161,6 +173,7 @@ impl AppSpec {
             outlier: &self.outlier,
             breaker: self.breaker.as_ref(),
             upstream: self.upstream.clone(),
+            limits: PoolLimits::default(),
         }
     }
 }

@@ -70,6 +70,9 @@ pub struct Route {
     /// `Some(false)`: the route's requests are neither written to the access log nor traced.
     #[serde(default)]
     pub log: Option<bool>,
+    /// The names of the app's filters that the route's requests pass through; `None` = all that are enabled.
+    #[serde(default)]
+    pub filter: Option<Vec<String>>,
 }
 
 impl Route {
@@ -220,6 +223,9 @@ pub const REQUEST_PLACEHOLDERS: [&str; 5] = ["{client_ip}", "{host}", "{method}"
 /// such certificate.
 pub const CLIENT_CERT_PLACEHOLDERS: [&str; 3] =
     ["{client_cert_subject}", "{client_cert_san}", "{client_cert_fingerprint}"];
+
+/// Header value placeholders for the request id and the client's TLS session. The latter are empty without TLS.
+pub const CONNECTION_PLACEHOLDERS: [&str; 4] = ["{request_id}", "{tls_version}", "{tls_cipher}", "{tls_sni}"];
 
 /// The start of a header value placeholder for a claim of the verified JWT, such as `{claim.sub}`.
 pub const CLAIM_PLACEHOLDER_PREFIX: &str = "{claim.";

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Breaker, Check, Outlier, Override, PoolUpstream, units};
+use crate::{Breaker, Check, Outlier, Override, PoolLimits, PoolUpstream, units};
 
 /// A target of a pool, written as `"host:port"` or a table.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(remote = "Self", deny_unknown_fields)]
 pub struct Target {
-    /// Address: `host:port`, `srv:_service._proto.name`, `unix:/path`, `docker:LABEL=VALUE` or `custom:SOURCE:QUERY`.
+    /// Address: `host:port`, `host:*` (the port that the client connected to), `srv:_service._proto.name`, `unix:/path`, `docker:LABEL=VALUE` or `custom:SOURCE:QUERY`.
     pub address: String,
     /// Share of the pool's traffic relative to the other targets, 0 to 65535; 0 = none.
     #[serde(default = "Target::default_weight")]
@@ -51,6 +51,7 @@ pub struct Pool {
     pub outlier: Option<Outlier>,
     pub breaker: Override<Breaker>,
     pub upstream: PoolUpstream,
+    pub limits: PoolLimits,
 }
 
 impl Pool {
@@ -115,6 +116,37 @@ pub struct Balance {
     /// has no value; [`Balance::effective_panic_threshold`] resolves that.
     #[serde(deserialize_with = "panic_threshold")]
     pub panic_threshold: u32,
+    /// Sticky sessions by a cookie that the proxy issues; `None` = off.
+    pub sticky_cookie: Option<StickyCookie>,
+}
+
+/// The cookie that keeps a client on one target, written as its name or a table.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(remote = "Self", deny_unknown_fields)]
+pub struct StickyCookie {
+    pub name: String,
+    /// The cookie's `Max-Age`; zero = the cookie ends with the browser session.
+    #[serde(default, deserialize_with = "units::duration")]
+    pub max_age: Duration,
+    /// The cookie's `SameSite` attribute; `None` = the browser's default.
+    #[serde(default)]
+    pub same_site: Option<SameSite>,
+}
+
+/// The values of a cookie's `SameSite` attribute.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SameSite {
+    Strict,
+    Lax,
+    None,
+}
+
+impl StickyCookie {
+    /// Returns the settings of a session cookie with this name.
+    pub fn new(name: impl Into<String>) -> Self {
+        Self { name: name.into(), max_age: Duration::ZERO, same_site: None }
+    }
 }
 
 /// Strategy that chooses the target for a session or request.
@@ -185,6 +217,7 @@ impl Default for Balance {
             slow_start: Duration::ZERO,
             zone_aware: false,
             panic_threshold: Self::PANIC_THRESHOLD_UNSET,
+            sticky_cookie: None,
         }
     }
 }

@@ -25,6 +25,12 @@ pub(super) fn validate(path: &str, address: &str, findings: &mut Findings) {
         (check_host_port(address), "write \"host:port\", \"10.0.0.11:3000\" or \"[2001:db8::1]:3000\"")
     };
     let Err(reason) = checked else { return };
+    if address.ends_with(":*") {
+        findings
+            .add(path, WRONG_VALUE, format!("`{address}` cannot have the port `*` here"))
+            .help("`*` works in the `targets` of an app that has fixed TCP or UDP ports only, no routes, and no pools named `port-N`");
+        return;
+    }
     let help = url_hint(address).unwrap_or_else(|| help.to_owned());
     findings.add(path, WRONG_VALUE, format!("`{address}` is not a target: {reason}")).help(&help);
 }

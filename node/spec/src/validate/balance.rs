@@ -1,13 +1,20 @@
 //! Validates load balancing settings.
 
+use std::time::Duration;
+
 use super::{Findings, MAX_DURATION};
 use crate::{
-    Balance, HashOn, Policy,
+    Balance, HashOn, Listen, Policy, Protocol, StickyCookie,
     diagnostic::{CONTRADICTION, WRONG_VALUE},
 };
 
+const MAX_COOKIE_NAME_BYTES: usize = 128;
+/// Longest lifetime of a cookie. Browsers cap it at this value (RFC 6265bis §5.5).
+const MAX_COOKIE_AGE: Duration = Duration::from_secs(400 * 24 * 3600);
+
 pub(super) fn validate(balance: &Balance, findings: &mut Findings) {
-    let Balance { policy, hash_on, slow_start, zone_aware: _, panic_threshold: _ } = balance;
+    let Balance { policy, hash_on, slow_start, zone_aware: _, panic_threshold: _, sticky_cookie: _ } =
+        balance;
     if let Policy::Custom(name) = policy
         && !is_identifier(name)
     {
@@ -24,6 +31,30 @@ pub(super) fn validate(balance: &Balance, findings: &mut Findings) {
     }
     findings.check_duration_or_off("balance.slow_start", *slow_start, MAX_DURATION);
     findings.check_range("balance.panic_threshold", balance.effective_panic_threshold(), 0..=100);
+}
+
+pub(super) fn validate_sticky_cookie(
+    cookie: Option<&StickyCookie>,
+    listen: &[Listen],
+    findings: &mut Findings,
+) {
+    const PATH: &str = "balance.sticky_cookie";
+    let Some(StickyCookie { name, max_age, same_site: _ }) = cookie else { return };
+    if !is_token(name) || name.len() > MAX_COOKIE_NAME_BYTES {
+        findings.add(PATH, WRONG_VALUE, format!("`{name}` is not a valid cookie name"));
+    }
+    if !max_age.is_zero() {
+        findings.check_duration(
+            &format!("{PATH}.max_age"),
+            *max_age,
+            Duration::from_secs(1)..=MAX_COOKIE_AGE,
+        );
+    }
+    if !listen.is_empty() && listen.iter().all(|listen| listen.protocol != Protocol::Http) {
+        findings
+            .add(PATH, CONTRADICTION, "cookies apply to HTTP requests, but this app has no HTTP port")
+            .help("write `balance = \"maglev\"` to keep a client address on one target");
+    }
 }
 
 pub(super) fn hash_on(path: &str, hash_on: &HashOn, findings: &mut Findings) {

@@ -28,8 +28,10 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
         findings.add("filter", CONTRADICTION, message).help("listen only on \"http:80\" or \"https:443\"");
     }
     let mut names = BTreeSet::new();
-    for (index, Filter { name, wasm, config: _, root_id: _, vm_config: _, fail: _, timeout, max_memory }) in
-        filters.iter().enumerate()
+    for (
+        index,
+        Filter { name, wasm, config: _, root_id: _, vm_config: _, fail: _, timeout, max_memory, enabled: _ },
+    ) in filters.iter().enumerate()
     {
         let at = format!("filter[{index}]");
         let field = |name: &str| format!("{at}.{name}");

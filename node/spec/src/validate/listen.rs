@@ -10,6 +10,7 @@ use super::{
 use crate::{
     Certificate, ClientAuth, HTTP3_TAKES_UDP, Listen, Protocol, ProxyMode, RedirectHttps, SocketOptions, Tls,
     diagnostic::{CONTRADICTION, DUPLICATE, MISSING, OUT_OF_RANGE, TOO_LARGE, WRONG_VALUE},
+    is_claim_prefix, split_claim,
     units::format_size,
 };
 
@@ -48,18 +49,12 @@ pub(super) fn validate(listen: &[Listen], findings: &mut Findings) {
             answers: _,
             socket,
             redirect_https,
+            // `validate_pools` checks it.
+            pool: _,
         } = listener;
         let path = format!("listen[{index}]");
         for (index, host) in hosts.iter().enumerate() {
-            if !is_host_pattern(host) {
-                findings
-                    .add(
-                        &format!("{path}.hosts[{index}]"),
-                        WRONG_VALUE,
-                        format!("`{host}` is not a host name"),
-                    )
-                    .help(&host_hint(host));
-            }
+            validate_claim(&format!("{path}.hosts[{index}]"), host, *protocol, findings);
         }
         if hosts.len() > MAX_HOSTS {
             let message = format!("too many hosts: {}; the limit is {MAX_HOSTS} per port", hosts.len());
@@ -114,6 +109,27 @@ pub(super) fn validate(listen: &[Listen], findings: &mut Findings) {
                     .help("add the hosts: `hosts = [\"shop.example\"]`");
             }
         }
+    }
+}
+
+fn validate_claim(path: &str, claim: &str, protocol: Protocol, findings: &mut Findings) {
+    let (host, prefix) = split_claim(claim);
+    if !is_host_pattern(host) {
+        findings.add(path, WRONG_VALUE, format!("`{claim}` is not a host name")).help(&host_hint(claim));
+    } else if !is_claim_prefix(prefix) {
+        findings
+            .add(path, WRONG_VALUE, format!("`{prefix}` is not a valid path prefix for a host"))
+            .help("write whole segments of letters, digits and `-._~`, such as \"shop.example/api\"; all paths below it match");
+    } else if !prefix.is_empty() && (protocol != Protocol::Http || host.starts_with('*')) {
+        findings
+            .add(
+                path,
+                CONTRADICTION,
+                format!(
+                    "`{claim}` has a path prefix, which requires an HTTP port and a host without a wildcard"
+                ),
+            )
+            .help("leave the path out, and match it in a route");
     }
 }
 

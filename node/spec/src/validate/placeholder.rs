@@ -4,12 +4,16 @@
 
 use super::{Findings, Violation};
 use crate::{
-    AppSpec, CLAIM_PLACEHOLDER_PREFIX, CLIENT_CERT_PLACEHOLDERS, HeaderEdits, REQUEST_PLACEHOLDERS,
-    decode::similarity, diagnostic::UNKNOWN_NAME,
+    AppSpec, CLAIM_PLACEHOLDER_PREFIX, CLIENT_CERT_PLACEHOLDERS, CONNECTION_PLACEHOLDERS, HeaderEdits,
+    REQUEST_PLACEHOLDERS, decode::similarity, diagnostic::UNKNOWN_NAME,
 };
 
 /// The nginx, Caddy and HAProxy variable names that correspond to the spec's header placeholders.
-const SYNONYMS: [(&str, &[&str]); 8] = [
+const SYNONYMS: [(&str, &[&str]); 12] = [
+    ("{request_id}", &["unique_id", "uuid"]),
+    ("{tls_version}", &["ssl_protocol", "ssl_fc_protocol"]),
+    ("{tls_cipher}", &["ssl_cipher", "ssl_fc_cipher"]),
+    ("{tls_sni}", &["ssl_server_name", "ssl_fc_sni"]),
     ("{client_cert_subject}", &["ssl_client_s_dn", "tls_client_subject", "ssl_c_s_dn"]),
     ("{client_cert_san}", &["downstream_peer_uri_san"]),
     ("{client_cert_fingerprint}", &["ssl_client_fingerprint", "tls_client_fingerprint"]),
@@ -139,7 +143,7 @@ fn check(path: &str, text: &str, context: TextContext, findings: &mut Findings) 
     for (written, name) in braced.chain(variables) {
         let (message, help) = match context {
             _ if is_group_number(name) => (
-                format!("`{written}` refers to a capture group, but nothing is captured here"),
+                format!("`{written}` refers to a capture group, which does not exist here"),
                 "groups of `match.path_regex` expand in `redirect.path` and `request_headers`, and those of `rewrite.regex` in `rewrite.replace`".to_owned(),
             ),
             TextContext::RequestHeader => (
@@ -244,7 +248,7 @@ fn nearest(name: &str) -> &'static str {
 }
 
 fn placeholders() -> impl Iterator<Item = &'static str> {
-    REQUEST_PLACEHOLDERS.into_iter().chain(CLIENT_CERT_PLACEHOLDERS)
+    REQUEST_PLACEHOLDERS.into_iter().chain(CONNECTION_PLACEHOLDERS).chain(CLIENT_CERT_PLACEHOLDERS)
 }
 
 fn bare(placeholder: &str) -> &str {

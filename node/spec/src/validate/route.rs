@@ -193,7 +193,7 @@ fn validate_connect(path: &str, route: &Route, spec: &AppSpec, findings: &mut Fi
     }
 }
 
-fn check_pool_exists(path: &str, pool: &str, spec: &AppSpec, findings: &mut Findings) {
+pub(super) fn check_pool_exists(path: &str, pool: &str, spec: &AppSpec, findings: &mut Findings) {
     if spec.pool.contains_key(pool) || pool == DEFAULT_POOL && !spec.targets.is_empty() {
         return;
     }

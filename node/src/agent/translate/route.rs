@@ -153,12 +153,14 @@ fn policy(
     name: &str,
     settings: &NodeSettings,
 ) -> proxy::RoutePolicy {
-    let spec::Route { access, limits, timeouts, retry, cors, compression, log, .. } = route;
+    let spec::Route { access, limits, timeouts, retry, cors, compression, log, filter, .. } = route;
     proxy::RoutePolicy {
         access: super::access::access(access, settings, Some(name)),
         skips_app_access: !access.inherit,
         rates: limits.rate.iter().map(super::rate).collect(),
         max_body_bytes: limits.max_body_size,
+        buffers_requests: limits.buffer_requests,
+        filters: filter.clone(),
         timeouts: (*timeouts != spec::RouteTimeouts::default())
             .then(|| super::timeouts(&timeouts.resolve(&app.timeouts))),
         retry: retry.as_ref().map(super::retry),

@@ -45,6 +45,7 @@ impl Fixture {
             traffic_address: None,
             certificates: "/certificates".into(),
             store: Default::default(),
+            sticky_key: Default::default(),
             secrets: "/secrets".into(),
             logs: "/logs".into(),
             node: "n1".into(),

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use flotilla_proxy::certificate::CertificateInfo;
 use flotilla_raft_store::{Fleet, Grant, GrantKind, Object, Origin, Team};
-use flotilla_spec::{ANY_HOST, AppName, AppSpec, Reference, Resource, Usage};
+use flotilla_spec::{ANY_HOST, AppName, AppSpec, Reference, Resource, Usage, split_claim};
 
 use super::{
     Denial, granted_hosts, has_certificate_for, has_port,
@@ -35,7 +35,7 @@ struct UsedResources<'a> {
     apps: BTreeSet<&'a AppName>,
     resources: BTreeSet<Resource<'a>>,
     hosts: BTreeSet<String>,
-    /// The wildcard host names among those that the apps serve.
+    /// The hosts that the apps serve with a wildcard or a path prefix, which may overlap with other hosts.
     wildcards: BTreeSet<String>,
     terminates_tls_for_hosts: bool,
 }
@@ -297,7 +297,7 @@ impl<'a> Conflicts<'a> {
             spec.listen
                 .iter()
                 .flat_map(|listen| flotilla_spec::claims(spec, listen))
-                .any(|host| info.covers(&host))
+                .any(|claim| info.covers(split_claim(&claim).0))
         };
         if usage == Usage::ServeHosts && info.as_ref().is_none_or(is_for_own_hosts) {
             return Ok(());
@@ -326,7 +326,10 @@ impl<'a> Conflicts<'a> {
 
     /// Finds a host of another app that a certificate for `host` would cover.
     pub(super) fn other_host_covered_by<'s>(&'s self, host: &'s str) -> Option<&'s str> {
-        self.others.overlapping(host).find(|other| covers(host, other))
+        // The app with the whole host presents the certificate for the apps at its path prefixes.
+        let is_at_own_host =
+            |other: &str| self.own.hosts.contains(host) && split_claim(other).0 == host && other != host;
+        self.others.overlapping(host).find(|other| covers(host, other) && !is_at_own_host(other))
     }
 
     fn other_teams(&self) -> impl Iterator<Item = (&'a str, &'a Team)> + use<'a> {
@@ -375,15 +378,15 @@ impl<'a> UsedResources<'a> {
 
     fn add_host(&mut self, spec: &AppSpec, host: String) {
         self.terminates_tls_for_hosts |= spec.listen.iter().any(|listen| listen.tls.is_some());
-        if host.contains('*') {
+        if host.contains(['*', '/']) {
             self.wildcards.insert(host.clone());
         }
         self.hosts.insert(host);
     }
 
-    /// The host names in use that overlap with `host`, because one is a wildcard that matches the other.
+    /// The host names in use that overlap with `host`, because one has a wildcard or a path prefix that matches the other.
     fn overlapping<'s>(&'s self, host: &'s str) -> impl Iterator<Item = &'s str> {
-        let candidates = if host.contains('*') { &self.hosts } else { &self.wildcards };
+        let candidates = if host.contains(['*', '/']) { &self.hosts } else { &self.wildcards };
         let candidates = candidates.iter().chain(self.hosts.get(host)).map(String::as_str);
         candidates.filter(move |other| covers(other, host) || covers(host, other))
     }

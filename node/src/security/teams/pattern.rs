@@ -2,7 +2,7 @@
 
 use std::path::{Component, Path};
 
-use flotilla_spec::ANY_HOST;
+use flotilla_spec::{ANY_HOST, split_claim};
 
 /// The domain of the names in the client certificates that apps present to their targets.
 const IDENTITY_DOMAIN: &str = ".app.internal";
@@ -22,15 +22,17 @@ pub(super) fn matches_path(pattern: &str, path: &str) -> bool {
         || matches(pattern, path) && Path::new(path).components().all(|part| part != Component::ParentDir)
 }
 
-/// Whether `pattern` matches every host that `host` matches. Both may be wildcards.
-pub(super) fn covers(pattern: &str, host: &str) -> bool {
+/// Whether `pattern` matches every host and path that `claim` matches. Both may be wildcards or have a path prefix.
+pub(super) fn covers(pattern: &str, claim: &str) -> bool {
+    let ((pattern, wide), (host, narrow)) = (split_claim(pattern), split_claim(claim));
     let host = host.trim_matches(['[', ']']);
-    match (pattern.strip_prefix('*'), pattern.strip_suffix('*')) {
+    let covers_host = match (pattern.strip_prefix('*'), pattern.strip_suffix('*')) {
         _ if pattern == ANY_HOST => true,
         (Some(domain), _) => host.ends_with(domain),
         (None, Some(start)) => host.starts_with(start),
         (None, None) => pattern.trim_matches(['[', ']']) == host,
-    }
+    };
+    covers_host && narrow.strip_prefix(wide).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 /// Whether `pattern` matches a strict subset of the hosts that `other` matches.
@@ -40,7 +42,7 @@ pub(super) fn is_narrower(pattern: &str, other: &str) -> bool {
 
 /// The app name in an identity `APP.app.internal`. The result may be `*` or contain dots, and is then not a valid app name.
 pub(super) fn identified_app(host: &str) -> Option<&str> {
-    host.strip_suffix(IDENTITY_DOMAIN)
+    split_claim(host).0.strip_suffix(IDENTITY_DOMAIN)
 }
 
 #[cfg(test)]

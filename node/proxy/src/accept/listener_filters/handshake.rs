@@ -247,6 +247,7 @@ async fn negotiate(
     let tls = TlsSession {
         alpn: session.alpn_protocol().map(<[u8]>::to_vec),
         version: Some(version),
+        cipher: session.negotiated_cipher_suite().map(|suite| suite.suite()),
         name: None,
         peer_certificate,
     };

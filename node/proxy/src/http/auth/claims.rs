@@ -31,20 +31,26 @@ impl Claims {
     /// Returns a claim as a header value, with commas between the items of a list. It is empty if the claim is missing
     /// or has control characters, which could start another header.
     pub(crate) fn header_value(&self, name: &str) -> String {
-        let value = self.values(name).collect::<Vec<_>>().join(",");
+        let mut values: Vec<_> = self.values(name).collect();
+        // The target would read the group `a,admin` as two groups.
+        values.retain(|value| !(value.contains(',') && self.claim(name).is_some_and(Value::is_array)));
+        let value = values.join(",");
         if value.chars().any(char::is_control) { String::new() } else { value }
     }
 
-    /// Returns the text of a claim, or of each of its items if it is a list.
-    fn values(&self, name: &str) -> impl Iterator<Item = Cow<'_, str>> {
+    fn claim(&self, name: &str) -> Option<&Value> {
         let payload = self.payload.get_or_init(|| {
             let json = self.token.split('.').nth(1).and_then(|part| URL_SAFE_NO_PAD.decode(part).ok());
             json.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default()
         });
         // The whole name comes first, because namespaced claims are URLs with dots.
-        let claim =
-            payload.get(name).or_else(|| name.split('.').try_fold(payload, |value, key| value.get(key)));
-        let items = claim
+        payload.get(name).or_else(|| name.split('.').try_fold(payload, |value, key| value.get(key)))
+    }
+
+    /// Returns the text of a claim, or of each of its items if it is a list.
+    fn values(&self, name: &str) -> impl Iterator<Item = Cow<'_, str>> {
+        let items = self
+            .claim(name)
             .map_or(&[][..], |claim| claim.as_array().map_or(std::slice::from_ref(claim), Vec::as_slice));
         items.iter().filter_map(|item| match item {
             Value::String(text) => Some(text.as_str().into()),

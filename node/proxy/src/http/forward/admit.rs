@@ -10,6 +10,7 @@ use http::Method;
 
 use super::{Exchange, RequestBuffers};
 use crate::{
+    access_log,
     config::{HashOn, RateKey},
     generation::state::WorkerConfig,
     http::{
@@ -50,7 +51,8 @@ pub(super) enum Destination {
 pub(super) struct RoutedRequest {
     /// The index of the pool that serves the request.
     pub(super) pool: usize,
-    /// The hash by which the endpoint is picked; `None` if the pool does not balance by hash.
+    /// The key by which the endpoint is picked: that of the request's sticky session, or its hash if the pool balances
+    /// by hash.
     pub(super) hash_key: Option<u64>,
     pub(super) body: Framing,
     /// Whether the request has no body and may be sent twice, see [`is_idempotent`].
@@ -75,7 +77,7 @@ pub(super) fn parse<C: Downstream>(
     exchange: &mut Exchange,
     bufs: &mut RequestBuffers,
 ) -> Result<ParsedRequest, ProxyError> {
-    let RequestBuffers { request, upload, .. } = bufs;
+    let RequestBuffers { request, upload, policy_state, .. } = bufs;
     let Connection { worker, client_info, listener, .. } = connection;
     // First, so that nothing relies on a header that the target will not receive.
     request.remove_connection_options();
@@ -87,8 +89,10 @@ pub(super) fn parse<C: Downstream>(
         C::VERSION,
     );
     let generation = &exchange.worker_config.local.generation;
-    if generation.policies.has_cors {
-        exchange.origin = cors::origin(request).map(Box::from);
+    if generation.policies.has_cors
+        && let Some(origin) = cors::origin(request)
+    {
+        policy_state.get_or_insert_default().origin = Some(origin.into());
     }
     let method = Method::from_bytes(request.method()).ok();
     exchange.is_head = method == Some(Method::HEAD);
@@ -145,13 +149,7 @@ pub(super) fn normalize(exchange: &mut Exchange, request: &mut Head) -> PathKind
     {
         return PathKind::Plain;
     }
-    let sent = request.path();
-    let normalized = path::normalize(sent);
-    if normalized != sent {
-        let original = OriginalPath { sent: sent.to_owned(), normalized: normalized.into_owned() };
-        request.set_path_before_query(&original.normalized);
-        exchange.original_path = Some(Box::new(original));
-    }
+    exchange.original_path = OriginalPath::normalize(request);
     PathKind::Encoded
 }
 
@@ -177,10 +175,10 @@ pub(super) fn match_route<C: Downstream>(
         // The policy is that of the route which the actual request will take.
         let route =
             generation.router.route(&RouteRequest { method: &method, ..input }).and_then(|route| route.index);
+        exchange.is_preflight = true;
         if let Some(cors) = &generation.policies.of(route).cors {
             exchange.route = route;
             check_address(connection, exchange)?;
-            exchange.is_preflight = true;
             return Err(ProxyError::from_response(cors.preflight(request, &method)));
         }
     }
@@ -229,8 +227,9 @@ pub(super) fn match_route<C: Downstream>(
         Some(config) if !exchange.is_connect => compress::negotiate(request, &config.codings),
         Some(_) | None => None,
     };
-    let hash_key =
-        local.pools[pool].hash_on().and_then(|on| compute_hash_key(on, &connection.client_info, request));
+    let hash_key = local.pools[pool].sticky_session(&connection.worker, request).or_else(|| {
+        local.pools[pool].hash_on().and_then(|on| compute_hash_key(on, &connection.client_info, request))
+    });
     let has_body = body != Framing::Length(0);
     let expects_continue = has_body && !request.is_http10() && headers::expects_continue(request);
     let is_idempotent = is_idempotent(&method);
@@ -245,14 +244,16 @@ pub(super) fn match_route<C: Downstream>(
     }))
 }
 
-/// Applies the address rules and the body size limit of the matched route.
+/// Applies the address rules and the body size limit of the matched route, and removes the headers that forward auth
+/// sets on other routes.
 pub(super) fn restrict<C: Downstream>(
     connection: &Connection<C>,
     exchange: &Exchange,
-    upload: &mut BodyDecoder,
+    RequestBuffers { request, upload, .. }: &mut RequestBuffers,
     body: Framing,
 ) -> Result<(), ProxyError> {
     check_address(connection, exchange)?;
+    exchange.policy().foreign_auth_headers.iter().for_each(|name| request.remove(name.as_bytes()));
     limit_body(&connection.worker, upload, body, exchange.policy().max_body_bytes)
 }
 
@@ -378,7 +379,7 @@ pub(super) fn proxy_headers<C: Downstream>(
     let (body, default_host) = match destination {
         Destination::Upstream(routed) if request.has(KnownHeader::Host) => (routed.body, ""),
         Destination::Upstream(routed) => (routed.body, local.pools[routed.pool].default_host()),
-        Destination::Local(_) if local.filters.is_empty() => return Ok(()),
+        Destination::Local(_) if exchange.policy().filters.is_empty() => return Ok(()),
         Destination::Local(_) => (Framing::Length(0), ""),
     };
     headers::sanitize_request(
@@ -424,7 +425,7 @@ pub(super) async fn request_filters<C: Downstream>(
             .as_ref()
             .map_or_else(String::new, |routed| local.generation.pools[routed.pool].name.to_string()),
     };
-    let chain = FilterChain::open(worker, &worker_config, request, info, deadline).await?;
+    let chain = FilterChain::open(worker, &worker_config, request, info, exchange.policy(), deadline).await?;
     // Stored before the filters run, because they also see the response if one of them rejects the request.
     let chain = exchange.filter_chain.insert(Box::new(chain));
     let Some(routed) = routed else {
@@ -441,14 +442,22 @@ pub(super) async fn request_filters<C: Downstream>(
 pub(super) fn rewrite<C: Downstream>(
     connection: &Connection<C>,
     exchange: &mut Exchange,
-    RequestBuffers { request, claims, .. }: &mut RequestBuffers,
+    RequestBuffers { request, policy_state, .. }: &mut RequestBuffers,
 ) -> Result<(), ProxyError> {
     let generation = &exchange.worker_config.local.generation;
     let Some(route_filters) = exchange.route.and_then(|route| generation.router.route_filters(route)) else {
         return Ok(());
     };
     let identity = identity(connection, &exchange.worker_config);
-    let input = TemplateInput { client_info: &connection.client_info, identity, claims: claims.as_deref() };
+    let request_id =
+        route_filters.request.uses_request_id.then(|| access_log::request_id(&connection.worker, request));
+    let input = TemplateInput {
+        client_info: &connection.client_info,
+        tls: connection.listener.info.as_ref().and_then(|info| info.tls.as_ref()),
+        identity,
+        claims: policy_state.as_ref().and_then(|state| state.claims.as_ref()),
+        request_id: request_id.as_deref().unwrap_or_default(),
+    };
     route_filters.request.apply_to_request(request, input);
     if exchange.is_connect || route_filters.rewrite.is_empty() {
         return Ok(());
@@ -489,7 +498,7 @@ fn validate_head<C: Downstream>(
 fn path_consumers(exchange: &Exchange) -> PathConsumers {
     let local = &exchange.worker_config.local;
     let has_service = exchange.policy().auth.iter().any(|(auth, _)| auth.calls_service());
-    match has_service || !local.filters.is_empty() || local.layers.is_some() {
+    match has_service || !exchange.policy().filters.is_empty() || local.layers.is_some() {
         true => PathConsumers::External,
         false => PathConsumers::Routes,
     }
@@ -515,6 +524,12 @@ fn choose_pool<C: Downstream>(
         .pools()
         .find(|&pool| owner.has_connection(&worker_config.local.generation, pool))
         .or_else(|| key.and_then(|_| split.pool_in_cookie(request)))
+        .or_else(|| {
+            let has_session = |pool: &usize| {
+                worker_config.local.pools[*pool].sticky_session(&connection.worker, request).is_some()
+            };
+            split.pools().filter(|_| key.is_none()).find(has_session)
+        })
         .unwrap_or_else(|| split.choose(key, connection.worker.random()))
 }
 

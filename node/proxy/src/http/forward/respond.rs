@@ -105,7 +105,8 @@ fn write_head<C: Downstream>(
     bufs: &mut RequestBuffers,
     upstream_response: &UpstreamResponse,
 ) -> Result<ResponsePlan, ProxyError> {
-    let RequestBuffers { request, response, download, response_writer, auth_headers, .. } = bufs;
+    let RequestBuffers { request, response, download, response_writer, auth_headers, policy_state, .. } =
+        bufs;
     let bodiless = exchange.is_head || matches!(response.status(), 204 | 304);
     let framing = headers::check_response(response, bodiless).map_err(ProxyError::Upstream)?;
     let is_http10 = request.is_http10();
@@ -156,13 +157,18 @@ fn write_head<C: Downstream>(
     }
     if let Some(route_filters) = exchange.route_filters() {
         if route_filters.rewrite.is_reversed {
-            route_filters.rewrite.reverse(request, connection.client_info.is_secure(), response);
+            route_filters.rewrite.reverse(
+                request,
+                &upstream_response.in_flight.0,
+                connection.client_info.is_secure(),
+                response,
+            );
         }
         route_filters.response.apply(response);
     }
     auth_headers.apply(response);
-    if let Some(cors) = &policy.cors {
-        cors.apply(exchange.origin.as_deref(), response);
+    if let Some(cors) = policy.cors.as_ref().filter(|_| !exchange.is_preflight) {
+        cors.apply(policy_state.as_ref().and_then(|state| state.origin.as_deref()), response);
     }
     compress::update_headers(coding, response);
     let out = response_writer.begin(if chunked { BodyEncoding::Chunked } else { BodyEncoding::Plain });
@@ -401,7 +407,8 @@ pub(super) async fn send_local_response<C: Downstream>(
     }
     // Without CORS headers, a script would see a network error instead of the status.
     if let Some(cors) = exchange.policy().cors.as_ref().filter(|_| !exchange.is_preflight) {
-        cors.apply_to_local(exchange.origin.as_deref(), page.get_or_insert_with(|| error.to_response()));
+        let origin = bufs.policy_state.as_ref().and_then(|state| state.origin.as_deref());
+        cors.apply_to_local(origin, page.get_or_insert_with(|| error.to_response()));
     }
     let worker_config = Rc::clone(&exchange.worker_config);
     let RequestBuffers { request, upload, response_writer, .. } = bufs;

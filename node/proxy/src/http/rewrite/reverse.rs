@@ -4,7 +4,10 @@
 use flotilla_http::head::Head;
 
 use super::Rewrite;
-use crate::http::headers::{host_of, without_port};
+use crate::{
+    http::headers::{host_of, without_port},
+    upstream::conn_pool::LocalEndpoint,
+};
 
 /// The host of a request on both sides of the proxy.
 struct Hosts<'a> {
@@ -14,19 +17,49 @@ struct Hosts<'a> {
     client: &'a str,
     /// The `Host` that the target received.
     target: &'a str,
+    /// The endpoint as `host:port`: as its target is written, and its address.
+    endpoint: [&'a str; 2],
+}
+
+impl Hosts<'_> {
+    /// Whether the authority of a URL refers to the target. Servers build it from `Host`, or from their own name and port.
+    fn is_own(&self, authority: &str) -> bool {
+        let port_of = |authority: &str| authority[without_port(authority).len()..].to_owned();
+        let all = [self.target, self.client, self.endpoint[0], self.endpoint[1]];
+        let port = port_of(authority);
+        all.iter().any(|own| without_port(own).eq_ignore_ascii_case(without_port(authority)))
+            && (matches!(&*port, "" | ":80" | ":443") || all.iter().any(|own| port_of(own) == port))
+    }
 }
 
 impl Rewrite {
-    /// Rewrites `Location`, `Content-Location` and `Set-Cookie`. `request` is the request as it was sent upstream.
-    pub(crate) fn reverse(&self, request: &Head, is_secure: bool, response: &mut Head) {
+    /// Rewrites `Location`, `Content-Location`, `Refresh` and `Set-Cookie`. `request` is the request as it was sent upstream.
+    pub(crate) fn reverse(
+        &self,
+        request: &Head,
+        endpoint: &LocalEndpoint,
+        is_secure: bool,
+        response: &mut Head,
+    ) {
         let target = host_of(request);
         let forwarded =
             request.get_all_named(b"x-forwarded-host").next().and_then(|host| std::str::from_utf8(host).ok());
         let client = forwarded.and_then(|hosts| hosts.split(',').next()).unwrap_or(target);
-        let hosts = Hosts { scheme: if is_secure { "https" } else { "http" }, client, target };
-        for name in ["Location", "Content-Location", "Set-Cookie"] {
+        let address = endpoint.address.to_string();
+        let hosts = Hosts {
+            scheme: if is_secure { "https" } else { "http" },
+            client,
+            target,
+            endpoint: [&endpoint.target, &address],
+        };
+        for name in ["Location", "Content-Location", "Refresh", "Set-Cookie"] {
             let map = |value: &[u8]| match (std::str::from_utf8(value), name) {
                 (Ok(cookie), "Set-Cookie") => self.reverse_cookie(cookie, &hosts).into_bytes(),
+                (Ok(refresh), "Refresh") => {
+                    let url =
+                        refresh.to_ascii_lowercase().find("url=").map_or(refresh.len(), |start| start + 4);
+                    [&refresh[..url], &self.reverse_url(&refresh[url..], &hosts)].concat().into_bytes()
+                }
                 (Ok(url), _) => self.reverse_url(url, &hosts).into_bytes(),
                 (Err(_), _) => value.to_vec(),
             };
@@ -38,17 +71,19 @@ impl Rewrite {
 
     /// URLs of other hosts and relative references stay as they are.
     fn reverse_url(&self, url: &str, hosts: &Hosts<'_>) -> String {
-        let Some(rest) = ["http://", "https://", "//"].iter().find_map(|scheme| url.strip_prefix(scheme))
-        else {
+        let has_scheme =
+            |scheme: &&str| url.get(..scheme.len()).is_some_and(|start| start.eq_ignore_ascii_case(scheme));
+        let Some(scheme) = ["http://", "https://", "//"].into_iter().find(has_scheme) else {
             return self.reverse_path(url);
         };
+        let rest = &url[scheme.len()..];
         let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
-        if ![hosts.target, hosts.client].iter().any(|host| host.eq_ignore_ascii_case(authority)) {
+        if !hosts.is_own(authority) {
             return url.to_owned();
         }
         let path = self.reverse_path(&format!("/{}", path.strip_prefix('/').unwrap_or(path)));
         // A redirect to HTTPS on the client's own host is deliberate.
-        let is_upgrade = url.starts_with("https:") && authority.eq_ignore_ascii_case(hosts.client);
+        let is_upgrade = scheme == "https://" && authority.eq_ignore_ascii_case(hosts.client);
         format!("{}://{}{path}", if is_upgrade { "https" } else { hosts.scheme }, hosts.client)
     }
 
@@ -98,7 +133,12 @@ mod tests {
     use super::*;
     use crate::config::RewriteConfig;
 
-    const HOSTS: Hosts<'_> = Hosts { scheme: "https", client: "shop.example", target: "app.internal:3000" };
+    const HOSTS: Hosts<'_> = Hosts {
+        scheme: "https",
+        client: "shop.example",
+        target: "app.internal:3000",
+        endpoint: ["app:3001", "10.0.0.1:3001"],
+    };
 
     fn rewrite(strip: &str, add: &str) -> Rewrite {
         let (strip_prefix, add_prefix) = (Some(strip.to_owned()), Some(add.to_owned()));
@@ -113,6 +153,10 @@ mod tests {
             ("/g", "/", "http://shop.example/a", "https://shop.example/g/a"),
             ("/g", "/", "https://id.example/a", "https://id.example/a"),
             ("/g", "/", "//id.example/a", "//id.example/a"),
+            ("/g", "/", "HTTP://shop.example:80/a", "https://shop.example/g/a"),
+            ("/g", "/", "http://shop.example:3001/a", "https://shop.example/g/a"),
+            ("/g", "/", "http://10.0.0.1:3001/a", "https://shop.example/g/a"),
+            ("/g", "/", "https://shop.example:8443/a", "https://shop.example:8443/a"),
             ("/g", "/", "../a", "../a"),
             ("/g", "/v1", "/v1?a", "/g?a"),
             ("/g", "/v1", "/v10", "/v10"),

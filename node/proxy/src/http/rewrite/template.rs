@@ -5,11 +5,12 @@ use flotilla_spec::{CLAIM_PLACEHOLDER_PREFIX, TextPart, split_at_groups};
 use regex::bytes::Regex;
 
 use crate::{
+    config::TlsVersion,
     http::{
         auth::Claims,
         headers::{self, ClientInfo},
     },
-    port::tls_client::Identity,
+    port::{connection_info::TlsSession, tls_client::Identity},
 };
 
 /// A text with placeholders. Braces around anything else are literal text.
@@ -26,6 +27,16 @@ pub(crate) struct TemplateInput<'a> {
     pub(crate) client_info: &'a ClientInfo,
     pub(crate) identity: Option<&'a Identity>,
     pub(crate) claims: Option<&'a Claims>,
+    pub(crate) tls: Option<&'a TlsSession>,
+    /// Empty unless a template uses it.
+    pub(crate) request_id: &'a [u8],
+}
+
+impl<'a> TemplateInput<'a> {
+    /// Returns the input for a client of which nothing else is known.
+    pub(crate) fn new(client_info: &'a ClientInfo) -> Self {
+        TemplateInput { client_info, identity: None, claims: None, tls: None, request_id: b"" }
+    }
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -47,9 +58,17 @@ enum Variable {
     ClientCertSubject,
     ClientCertSan,
     ClientCertFingerprint,
+    RequestId,
+    TlsVersion,
+    TlsCipher,
+    TlsSni,
 }
 
-const VARIABLES: [(&str, Variable); 8] = [
+const VARIABLES: [(&str, Variable); 12] = [
+    ("{request_id}", Variable::RequestId),
+    ("{tls_version}", Variable::TlsVersion),
+    ("{tls_cipher}", Variable::TlsCipher),
+    ("{tls_sni}", Variable::TlsSni),
     ("{client_cert_subject}", Variable::ClientCertSubject),
     ("{client_cert_san}", Variable::ClientCertSan),
     ("{client_cert_fingerprint}", Variable::ClientCertFingerprint),
@@ -87,6 +106,10 @@ impl Template {
         }
         let pattern = pattern.filter(|_| parts.iter().any(|part| matches!(part, Part::Group(_)))).cloned();
         parts.iter().any(|part| !matches!(part, Part::Text(_))).then_some(Template { parts, pattern })
+    }
+
+    pub(super) fn uses_request_id(&self) -> bool {
+        self.parts.contains(&Part::Variable(Variable::RequestId))
     }
 
     /// Appends the expanded text to `out`. A placeholder without a value expands to nothing.
@@ -139,8 +162,16 @@ fn push_variables(mut text: &str, parts: &mut Vec<Part>) {
 
 impl Variable {
     fn value<'a>(self, request: &'a Head, input: TemplateInput<'a>) -> &'a [u8] {
-        let TemplateInput { client_info, identity, claims: _ } = input;
+        let TemplateInput { client_info, identity, claims: _, tls, request_id } = input;
         match self {
+            Variable::RequestId => request_id,
+            Variable::TlsVersion => match client_info.tls {
+                Some(TlsVersion::V12) => b"TLSv1.2",
+                Some(TlsVersion::V13) => b"TLSv1.3",
+                None => b"",
+            },
+            Variable::TlsCipher => tls.and_then(|tls| tls.cipher?.as_str()).unwrap_or_default().as_bytes(),
+            Variable::TlsSni => tls.and_then(|tls| tls.name.as_deref()).unwrap_or_default().as_bytes(),
             Variable::ClientCertSubject => identity.map_or(&[], |identity| identity.subject.as_bytes()),
             Variable::ClientCertSan => identity.map_or(&[], |identity| identity.san.as_bytes()),
             Variable::ClientCertFingerprint => {

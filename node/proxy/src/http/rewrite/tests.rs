@@ -100,10 +100,9 @@ fn variables_in_header_values_are_expanded() {
     };
     let client_info = ClientInfo::new("192.0.2.7:1234".parse().unwrap(), 443, true);
     let mut head = request("/a?b=c", "x-client: forged\r\n");
-    HeaderEdits::compile_for_requests(&config, None).unwrap().apply_to_request(
-        &mut head,
-        TemplateInput { client_info: &client_info, identity: None, claims: None },
-    );
+    HeaderEdits::compile_for_requests(&config, None)
+        .unwrap()
+        .apply_to_request(&mut head, TemplateInput::new(&client_info));
     let written = serialize(&head);
     let headers = written.split_once("Host: h\r\n").unwrap().1;
     assert_eq!(headers, "X-Client: 192.0.2.7\r\nX-Asked: GET https://h/a {other}\r\nX: {a}\r\n\r\n");

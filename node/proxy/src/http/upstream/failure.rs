@@ -149,12 +149,8 @@ impl From<AttemptError> for ProxyError {
             AttemptError::Unprocessed | AttemptError::Refused | AttemptError::TooManyStreams => {
                 ProxyError::UpstreamRefused
             }
-            AttemptError::Body(BodyError::TooLarge) => ProxyError::BodyTooLarge,
-            AttemptError::Body(BodyError::Framing) => ProxyError::MalformedBody,
-            AttemptError::Body(BodyError::Filter) => ProxyError::FilterFailed,
-            AttemptError::Body(BodyError::Incomplete) | AttemptError::ClientDisconnected => {
-                ProxyError::ClientDisconnected
-            }
+            AttemptError::Body(error) => error.into(),
+            AttemptError::ClientDisconnected => ProxyError::ClientDisconnected,
             AttemptError::ResponseTimeout => ProxyError::ResponseTimeout,
             AttemptError::UploadTimeout => ProxyError::UploadTimeout,
             AttemptError::Aborted => ProxyError::Aborted,

@@ -39,13 +39,13 @@ impl HttpCheck<'_> {
         let request = self.request()?;
         // A response that the proxy accepts for traffic must not fail the check.
         let mut client = http1::Builder::new();
-        client
-            .max_headers(flotilla_http::head::response::HEADERS_MAX)
-            .ignore_invalid_headers_in_responses(true);
+        client.max_headers(flotilla_http::head::response::HEADERS_MAX);
         let (mut sender, connection) =
             client.handshake(TokioIo::new(stream)).await.map_err(|err| describe_http_error(&err))?;
+        // Queued before the connection is polled, which would reject a response that arrives without a pending request.
+        let response = sender.send_request(request);
         let mut result = pin!(async {
-            let response = sender.send_request(request).await.map_err(|err| describe_http_error(&err))?;
+            let response = response.await.map_err(|err| describe_http_error(&err))?;
             let status = response.status().as_u16();
             if !self.statuses.iter().any(|&(low, high)| (low..=high).contains(&status)) {
                 return Err(format!("status {status}"));

@@ -1,0 +1,130 @@
+//! Request buffering: receives a whole request body before an endpoint is picked, so that a slow client does not occupy
+//! a target that has few workers.
+//!
+//! The decoded body is put back into the connection's read buffer. The later phases then see a request with a
+//! `Content-Length` whose body has already arrived.
+
+use std::{
+    future::poll_fn,
+    rc::Rc,
+    task::{Poll, ready},
+};
+
+use flotilla_http::{
+    h1::{BodyError, Framing},
+    head::KnownHeader,
+};
+
+use super::{Exchange, RequestBuffers, admit::Destination, downstream::DownstreamBody};
+use crate::{
+    http::{
+        body::{BodyReader, BodySource as _},
+        connection::{Connection, Downstream},
+        deadline::TimeoutKind,
+        error::ProxyError,
+        upstream::{RequestSource as _, is_grpc},
+    },
+    runtime::clock::Expiry,
+    worker::Worker,
+};
+
+/// Maximum size of all buffered request bodies of one worker, in bytes. A request that would exceed it gets a 503.
+const BUFFERED_BYTES_MAX: usize = 256 << 20;
+
+/// A part of a worker's memory budget for request bodies. Dropping it returns the bytes to the budget.
+pub(super) struct Reservation {
+    worker: Rc<Worker>,
+    bytes: usize,
+}
+
+impl Reservation {
+    fn grow(&mut self, bytes: usize) -> Result<(), ProxyError> {
+        let total = self.worker.buffered_body_bytes.get() + bytes;
+        if total > BUFFERED_BYTES_MAX {
+            return Err(ProxyError::BufferFull);
+        }
+        self.worker.buffered_body_bytes.set(total);
+        self.bytes += bytes;
+        Ok(())
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.worker.buffered_body_bytes.update(|total| total - self.bytes);
+    }
+}
+
+/// Receives the body of a request that goes to a pool. Its trailers are dropped (RFC 9112 §7.1.2). A gRPC call is not
+/// buffered, because its client may wait for responses before it ends the request.
+pub(super) async fn buffer_body<C: Downstream>(
+    connection: &mut Connection<C>,
+    exchange: &Exchange,
+    bufs: &mut RequestBuffers,
+    destination: &mut Destination,
+) -> Result<(), ProxyError> {
+    let Destination::Upstream(routed) = destination else { return Ok(()) };
+    if routed.body == Framing::Length(0) || is_grpc(&bufs.request) {
+        return Ok(());
+    }
+    let Connection { io, read_buf, deadline, worker, .. } = connection;
+    let RequestBuffers { request, upload, response_writer, policy_state, .. } = bufs;
+    let metrics = exchange.metrics();
+    let mut source = DownstreamBody {
+        body: BodyReader {
+            io,
+            read_buf,
+            decoder: upload,
+            buffers: &worker.buffers,
+            received: &metrics.received_client,
+        },
+        response_writer,
+        sent: &metrics.sent_client,
+        is_http10: request.is_http10(),
+        mirror: None,
+        filter_chain: None,
+    };
+    if std::mem::take(&mut routed.expects_continue) {
+        source.send_continue();
+    }
+    let (mut body, mut memory) = (Vec::new(), Reservation { worker: Rc::clone(worker), bytes: 0 });
+    deadline.start(&worker.clock, TimeoutKind::Upstream, exchange.policy().timeouts.request_body);
+    poll_fn(|cx| {
+        let _flushed: Poll<()> = source.poll_flush_interim(cx);
+        while let Poll::Ready(received) = source.poll_bytes(cx) {
+            received.map_err(|error| body_error(worker, error))?;
+            let (bytes, is_end) = (source.bytes().len(), source.is_end());
+            memory.grow(bytes)?;
+            body.extend_from_slice(source.bytes());
+            source.consume(bytes);
+            if is_end {
+                return Poll::Ready(Ok(()));
+            }
+            deadline.extend(&worker.clock);
+        }
+        Poll::Ready(Err(match ready!(deadline.poll_expired(&worker.clock, cx)) {
+            Expiry::Aborted => ProxyError::Aborted,
+            Expiry::Deadline => {
+                worker.limit_metrics.body_idle.inc();
+                ProxyError::UploadTimeout
+            }
+        }))
+    })
+    .await?;
+    let length = body.len() as u64;
+    read_buf.prepend(body, &worker.buffers);
+    routed.body = Framing::Length(length);
+    upload.begin(routed.body, 0);
+    request
+        .retain(|header| header.kind != KnownHeader::Expect && !header.name.eq_ignore_ascii_case(b"trailer"));
+    request.set_content_length(length);
+    policy_state.get_or_insert_default().body_memory = Some(memory);
+    Ok(())
+}
+
+fn body_error(worker: &Worker, error: BodyError) -> ProxyError {
+    if error == BodyError::TooLarge {
+        worker.limit_metrics.body_bytes.inc();
+    }
+    error.into()
+}

@@ -1,0 +1,100 @@
+//! Sticky sessions by a cookie that the proxy issues. Pure.
+//!
+//! The cookie's value is an HMAC of the app, the pool and the endpoint's address. Every node computes the same values
+//! from its own endpoints, so nothing is stored, and a client can neither read an address nor choose an endpoint.
+
+use std::collections::HashMap;
+
+use flotilla_http::head::Head;
+use flotilla_spec::{SameSite, StickyCookie};
+use ring::hmac;
+
+use super::EndpointSet;
+use crate::{config::StickyCookieConfig, net::address::Address};
+
+/// The value of a cookie: an HMAC-SHA-256, truncated to half its length (RFC 2104 §5).
+type Token = [u8; 16];
+
+/// The cookie values of one endpoint set.
+pub(crate) struct StickySessions {
+    cookie: StickyCookie,
+    key: [u8; 32],
+    /// The cookie value of each endpoint.
+    tokens: HashMap<Address, Token>,
+    /// The index and the cookie value of each endpoint that keeps its sessions, by [`session_key`].
+    endpoints: HashMap<u64, (u32, Token)>,
+}
+
+impl StickySessions {
+    pub(crate) fn new(config: &StickyCookieConfig, app: &str, pool: &str, set: &EndpointSet) -> Self {
+        let key = config.key.current();
+        let hmac_key = hmac::Key::new(hmac::HMAC_SHA256, &key);
+        let mut sessions =
+            Self { cookie: config.cookie.clone(), key, tokens: HashMap::new(), endpoints: HashMap::new() };
+        for (index, endpoint) in (0..).zip(&set.endpoints) {
+            let tag = hmac::sign(&hmac_key, format!("{app}\0{pool}\0{}", endpoint.address).as_bytes());
+            let token: Token = *tag.as_ref().first_chunk().expect("SHA-256 has 32 bytes");
+            sessions.tokens.insert(endpoint.address.clone(), token);
+            // In panic mode, unhealthy endpoints are available too.
+            if endpoint.keeps_sessions
+                || !endpoint.is_half_open && set.available.binary_search(&index).is_ok()
+            {
+                sessions.endpoints.insert(session_key(&token), (index, token));
+            }
+        }
+        sessions
+    }
+
+    /// Whether the values were computed with the current key.
+    pub(crate) fn is_current(&self, config: &StickyCookieConfig) -> bool {
+        self.key == config.key.current()
+    }
+
+    /// Returns the balancing key of the request's session; `None` unless it has the cookie of a usable endpoint.
+    pub(crate) fn session_of(&self, request: &Head) -> Option<u64> {
+        let mut pairs =
+            request.get_all_named(b"cookie").flat_map(|header| header.split(|byte| *byte == b';'));
+        pairs.find_map(|pair| {
+            let value = pair.trim_ascii().strip_prefix(self.cookie.name.as_bytes())?.strip_prefix(b"=")?;
+            let mut token = Token::default();
+            hex::decode_to_slice(value, &mut token).ok()?;
+            let key = session_key(&token);
+            self.endpoints.get(&key).is_some_and(|(_, expected)| *expected == token).then_some(key)
+        })
+    }
+
+    /// Returns the index of the endpoint that a key from [`Self::session_of`] belongs to.
+    pub(crate) fn endpoint(&self, key: u64) -> Option<u32> {
+        self.endpoints.get(&key).map(|(index, _)| *index)
+    }
+
+    /// Sets the cookie for the endpoint that sent `response`, unless the request with the balancing key `key` had it.
+    pub(crate) fn set_cookie(
+        &self,
+        key: Option<u64>,
+        endpoint: &Address,
+        is_secure: bool,
+        response: &mut Head,
+    ) {
+        let Some(token) = self.tokens.get(endpoint).filter(|token| key != Some(session_key(token))) else {
+            return;
+        };
+        let StickyCookie { name, max_age, same_site } = &self.cookie;
+        let max_age =
+            if max_age.is_zero() { String::new() } else { format!("; Max-Age={}", max_age.as_secs()) };
+        let same_site = match same_site {
+            None => "",
+            Some(SameSite::Strict) => "; SameSite=Strict",
+            Some(SameSite::Lax) => "; SameSite=Lax",
+            Some(SameSite::None) => "; SameSite=None",
+        };
+        let secure = if is_secure { "; Secure" } else { "" };
+        let cookie = format!("{name}={}; Path=/; HttpOnly{secure}{same_site}{max_age}", hex::encode(token));
+        response.add("Set-Cookie", &[cookie.as_bytes()]);
+    }
+}
+
+/// Returns the balancing key of a session. It depends on the HMAC key, so no client can choose a hash key that equals it.
+fn session_key(token: &Token) -> u64 {
+    u64::from_le_bytes(*token.first_chunk().expect("a token has 16 bytes"))
+}

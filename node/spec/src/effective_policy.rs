@@ -1,0 +1,113 @@
+//! Lists the settings in effect for a route or a pool, each with the level that sets it. Pure.
+
+use serde_json::Value;
+
+use crate::AppSpec;
+
+/// A setting that applies to a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EffectiveSetting {
+    /// The field's path, such as `limits.max_body_size`.
+    pub field: String,
+    /// The value in its canonical JSON form.
+    pub value: Value,
+    pub level: Level,
+}
+
+/// The part of a spec that sets a value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Level {
+    App,
+    Route,
+    Pool,
+}
+
+/// How the value of a route or a pool relates to the app's value of the same field.
+#[derive(Clone, Copy)]
+enum Inheritance {
+    /// Both values apply.
+    Adds,
+    Replaces,
+    /// Each field of the table replaces the app's on its own.
+    ReplacesFields,
+}
+
+const ROUTE_FIELDS: [(&str, Inheritance); 16] = [
+    ("access", Inheritance::Adds),
+    ("limits.rate", Inheritance::Adds),
+    ("limits.max_body_size", Inheritance::Replaces),
+    ("limits.buffer_requests", Inheritance::Replaces),
+    ("limits.max_in_flight", Inheritance::Replaces),
+    ("cors", Inheritance::Replaces),
+    ("filter", Inheritance::Replaces),
+    ("request_headers", Inheritance::Adds),
+    ("rewrite", Inheritance::Replaces),
+    ("mirror", Inheritance::Replaces),
+    ("timeout", Inheritance::Replaces),
+    ("timeouts", Inheritance::ReplacesFields),
+    ("retry", Inheritance::Replaces),
+    ("response_headers", Inheritance::Adds),
+    ("compression", Inheritance::Replaces),
+    ("log", Inheritance::Replaces),
+];
+
+const POOL_FIELDS: [(&str, Inheritance); 8] = [
+    ("targets", Inheritance::Replaces),
+    ("balance", Inheritance::Replaces),
+    ("check", Inheritance::Replaces),
+    ("outlier", Inheritance::Replaces),
+    ("breaker", Inheritance::Replaces),
+    ("upstream", Inheritance::ReplacesFields),
+    ("limits.target_soft", Inheritance::Replaces),
+    ("limits.target_hard", Inheritance::Replaces),
+];
+
+impl AppSpec {
+    /// Returns the settings for requests that match the route at this index, or no route. Defaults are left out.
+    pub fn route_settings(&self, route: Option<usize>) -> Vec<EffectiveSetting> {
+        let mut app = self.to_value();
+        let own = route.map(|index| app["route"][index].clone()).unwrap_or_default();
+        if route.and_then(|index| self.route.get(index)).is_some_and(|route| !route.access.inherit) {
+            app["access"] = Value::Null;
+        }
+        let filters = self.filter.iter().filter(|filter| filter.enabled).map(|filter| filter.name.as_str());
+        app["filter"] = Some(filters.collect::<Vec<_>>()).filter(|names| !names.is_empty()).into();
+        merge(&app, &own, Level::Route, &ROUTE_FIELDS)
+    }
+
+    /// Returns the settings of the pool with this name. Defaults are left out.
+    pub fn pool_settings(&self, pool: &str) -> Vec<EffectiveSetting> {
+        let app = self.to_value();
+        merge(&app, &app["pool"][pool], Level::Pool, &POOL_FIELDS)
+    }
+
+    fn to_value(&self) -> Value {
+        serde_json::from_slice(&self.to_json()).expect("the canonical form is JSON")
+    }
+}
+
+fn merge(app: &Value, own: &Value, level: Level, fields: &[(&str, Inheritance)]) -> Vec<EffectiveSetting> {
+    let mut settings = Vec::new();
+    for &(field, inheritance) in fields {
+        let (mut inherited, own) = (flatten(app, field, Level::App), flatten(own, field, level));
+        inherited.retain(|setting| match inheritance {
+            Inheritance::Adds => true,
+            Inheritance::Replaces => own.is_empty(),
+            Inheritance::ReplacesFields => own.iter().all(|own| own.field != setting.field),
+        });
+        settings.extend(inherited.into_iter().chain(own));
+    }
+    settings
+}
+
+/// Returns one setting for each entry of the table at `field`, or one for any other value.
+fn flatten(parent: &Value, field: &str, level: Level) -> Vec<EffectiveSetting> {
+    let setting = |field: String, value: &Value| EffectiveSetting { field, value: value.clone(), level };
+    match field.split('.').fold(parent, |value, key| &value[key]) {
+        Value::Null => Vec::new(),
+        Value::Object(table) if !table.is_empty() => {
+            table.iter().map(|(key, value)| setting(format!("{field}.{key}"), value)).collect()
+        }
+        value => vec![setting(field.to_owned(), value)],
+    }
+}
