@@ -591,6 +591,32 @@ mod tests {
     }
 
     #[test]
+    fn policies_on_routes_and_pools_require_upgraded_members() {
+        let required = |fields: &str| {
+            let text = format!("[[app]]\nname = 'web'\nlisten = ['http:80']\ntargets = ['a:80']\n{fields}");
+            required_by_spec(&parse(&text, Format::Toml).unwrap()[0]).map(|required| required.since)
+        };
+        assert_eq!(required("route = [{ name = 'a', match.path_prefix = '/a' }]"), None);
+        for fields in [
+            "hosts = ['a.example/api']",
+            "balance.sticky_cookie = 'srv'",
+            "limits = { buffer_requests = true, max_body_size = '1KiB' }",
+            "cors.origins = ['*']",
+            "upstream.host = 'target'",
+            "check = { path = '/', body = 'ok' }",
+            "pool.b = { targets = ['b:80'], limits.target_hard = 1 }",
+            "route = [{ match.path = '/a' }]",
+            "route = [{ name = 'a', match.path_prefix = ['/a', '/b'] }]",
+            "route = [{ name = 'a', filter = [] }]",
+            "route = [{ name = 'a', access.allow = ['10.0.0.0/8'] }]",
+            "route = [{ name = 'a', request_headers.set.x = '{request_id}' }]",
+            "route = [{ name = 'a', match.path_regex = '^/(a)', redirect.path = '/b/$1' }]",
+        ] {
+            assert_eq!(required(fields), Some(SchemaVersion::V0_3), "{fields}");
+        }
+    }
+
+    #[test]
     fn new_values_of_max_parallel_require_upgraded_members() {
         let spec = |value: &str| {
             let text = format!(

@@ -33,7 +33,7 @@ for mistake in [
     "limits = { max_connections = true }",
     "timeouts = { connect = 5 }",
     "rollout = { strategy = 'big_bang' }",
-    "route = [{ pool = 'default' }]",
+    "route = [{ respond = { body = 'a' } }]",
     "pool = { api = { targets = [{ weight = 1 }] } }",
     "tls = { acme = 'please' }",
 ]:

@@ -10,7 +10,10 @@ use flotilla_chaos_tests::{
 };
 use jsonwebtoken::{EncodingKey, Header, encode};
 use serde_json::json;
-use tokio::net::TcpStream;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+};
 
 use crate::{PROGRAM, balancers::support::Process};
 
@@ -27,8 +30,12 @@ struct Site {
 
 impl Site {
     async fn start() -> Option<Site> {
+        Site::with_nodes(1).await
+    }
+
+    async fn with_nodes(nodes: usize) -> Option<Site> {
         let (nginx, curl) = (peers::program("nginx")?, peers::program("curl")?);
-        let fleet = TestFleet::start(PROGRAM, 1).await;
+        let fleet = TestFleet::start(PROGRAM, nodes).await;
         let target = SocketAddr::from((fleet.spare_address(1), 3000));
         let (ip, directory) = (target.ip(), fleet.directory().display());
         let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
@@ -37,7 +44,7 @@ impl Site {
         let config = format!(
             r#"daemon off; master_process off; pid nginx.pid; events {{}}
             http {{ access_log off; {temporary} server {{
-                listen {target}; listen {ip}:3001 http2;
+                listen {target}; listen {ip}:3001 http2; listen {ip}:3003; listen {ip}:3004;
                 default_type text/plain;
                 location / {{
                     add_header Access-Control-Allow-Origin *;
@@ -45,6 +52,8 @@ impl Site {
                 }}
                 location /login-page {{ add_header Set-Cookie "s=1; Path=/"; return 302 http://$http_host/form; }}
                 location /ready {{ return 200 "role=$http_x_role"; }}
+                location /port {{ return 200 "port=$server_port"; }}
+                location /length {{ return 200 "length=$http_content_length, encoding=$http_transfer_encoding,"; }}
                 location /slow {{ proxy_pass http://{ip}:3002; }}
             }} }}"#
         );
@@ -71,18 +80,25 @@ impl Site {
         self.fleet.apply(&self.spec(settings)).await.assert_exit(0).stderr
     }
 
+    /// Sends a request for `shop.test` to a node, and returns the response in lower case.
+    async fn send(&self, address: SocketAddr, path: &str, options: &[&str]) -> String {
+        let mut curl = tokio::process::Command::new(&self.curl);
+        curl.args([
+            "-si",
+            "--noproxy",
+            "*",
+            "--path-as-is",
+            "-H",
+            "Host: shop.test",
+            &format!("http://{address}{path}"),
+        ]);
+        String::from_utf8_lossy(&curl.args(options).output().await.unwrap().stdout).to_lowercase()
+    }
+
     /// Sends a request, and checks the response in lower case. It must contain each text of `expected`, except those
     /// with a leading `!`, which it must not contain.
     async fn check(&self, path: &str, options: &[&str], status: u16, expected: &[&str]) {
-        let url = format!("http://{}{path}", self.fleet.node(0).port(8080));
-        let mut curl = tokio::process::Command::new(&self.curl);
-        let output = curl
-            .args(["-si", "--noproxy", "*", "--path-as-is", "-H", "Host: shop.test", &url])
-            .args(options)
-            .output()
-            .await
-            .unwrap();
-        let response = String::from_utf8_lossy(&output.stdout).to_lowercase();
+        let response = self.send(self.fleet.node(0).port(8080), path, options).await;
         assert_eq!(response.split(' ').nth(1), Some(&*status.to_string()), "{path} {options:?}: {response}");
         for text in expected {
             let is_met =
@@ -244,4 +260,246 @@ async fn a_pool_has_its_own_host_protocol_and_check_and_responses_are_mapped_bac
     site.check("/u/ann/1", &[], 200, &["user=ann,"]).await;
     site.check("/wiki/login-page", &[], 302, &["location: http://shop.test/wiki/form", "s=1; path=/wiki\r"])
         .await;
+}
+
+/// Returns the text between `start` and the next of the `end` characters.
+fn field<'a>(response: &'a str, start: &str, end: &[char]) -> Option<&'a str> {
+    response.split_once(start)?.1.split(end).next()
+}
+
+#[tokio::test]
+async fn a_sticky_cookie_works_on_every_node_through_a_rollout_a_restart_and_a_drain() {
+    let Some(mut site) = Site::with_nodes(2).await else { return };
+    let settings = |ports: &[u16]| {
+        let targets: Vec<_> = ports.iter().map(|port| format!("TARGET:{port}")).collect();
+        format!(
+            "route = [{{ pool = 'all' }}]\npool.all = {{ targets = {targets:?}, balance = {{ policy = 'round_robin', sticky_cookie = 'srv' }} }}"
+        )
+    };
+    // Returns the port of the target that responds, and the cookie that the node issues.
+    let visit = async |site: &Site, node: usize, cookie: &str| {
+        let response = site
+            .send(site.fleet.node(node).port(8080), "/port", &[&format!("-Hcookie: a=b; srv={cookie}")])
+            .await;
+        let port: Option<u16> = field(&response, "port=", &[]).map(|port| port.parse().unwrap());
+        (port, field(&response, "set-cookie: srv=", &[';']).map(str::to_owned))
+    };
+    site.apply(&settings(&[3000, 3003])).await;
+    let (Some(port), Some(cookie)) = visit(&site, 0, "").await else { panic!("no cookie was issued") };
+    let expect_session = async |site: &Site| {
+        for node in [0, 1, 1, 1, 0, 0] {
+            assert_eq!(visit(site, node, &cookie).await, (Some(port), None));
+        }
+    };
+    expect_session(&site).await;
+    let forged = format!("{}{}", &cookie[..31], if cookie.ends_with('0') { '1' } else { '0' });
+    assert!(visit(&site, 1, &forged).await.1.is_some(), "a forged cookie is replaced");
+
+    site.apply(&settings(&[3004, 3003, 3000])).await;
+    expect_session(&site).await;
+    let target = format!("{}:{port}", site.target.ip());
+    site.fleet.cli(["target", "drain", "web", &target]).await.assert_exit(0);
+    eventually("the target gets no new sessions", SOON, async || {
+        for node in [0, 0, 0, 0, 1, 1, 1, 1] {
+            anyhow::ensure!(visit(&site, node, "").await.0 != Some(port));
+        }
+        Ok(())
+    })
+    .await;
+    expect_session(&site).await;
+
+    // The restarted node has no quorum.
+    site.fleet.node_mut(0).kill();
+    site.fleet.node_mut(1).kill();
+    site.fleet.node_mut(1).start().await;
+    let first = eventually("the node serves", SOON, async || {
+        let (port, cookie) = visit(&site, 1, &cookie).await;
+        port.map(|port| (port, cookie)).ok_or("no response")
+    });
+    assert_eq!(first.await, (port, None));
+    site.fleet.node_mut(0).start().await;
+    site.fleet.wait_until_settled().await;
+
+    site.apply(&settings(&[3004])).await;
+    let (port, replacement) = visit(&site, 0, &cookie).await;
+    assert!(port == Some(3004) && replacement.is_some_and(|new| new != cookie));
+}
+
+#[tokio::test]
+async fn apps_share_a_host_by_path_prefix_and_change_independently() {
+    let Some(site) = Site::start().await else { return };
+    let api = |name: &str, settings: &str| site.spec(settings).replace("'web'", &format!("'{name}'"));
+    site.fleet.apply(&api("api", "hosts = ['shop.test/api/']\nupstream.host = 'api'")).await.assert_exit(0);
+    site.check("/", &[], 404, &[]).await;
+    site.apply("hosts = ['shop.test/']").await;
+    site.check("/api", &[], 200, &["host=api uri=/api "]).await;
+    site.check("/%61pi/a", &["--http2-prior-knowledge"], 200, &["host=api "]).await;
+    site.check("/apix", &[], 200, &["host=shop.test "]).await;
+    site.check("/api/../admin", &[], 400, &["ambiguous"]).await;
+    site.check("/api%2Fa", &["--http2-prior-knowledge"], 400, &["ambiguous"]).await;
+    site.fleet.apply(&api("other", "hosts = ['SHOP.test/api']")).await.assert_contains("shop.test/api");
+
+    site.fleet.apply(&api("api", "hosts = ['shop.test/v2']\nupstream.host = 'api'")).await.assert_exit(0);
+    site.check("/v2/a", &[], 200, &["host=api "]).await;
+    site.check("/api", &[], 200, &["host=shop.test "]).await;
+}
+
+#[tokio::test]
+async fn a_buffered_request_occupies_no_target_until_its_body_has_arrived() {
+    let Some(site) = Site::start().await else { return };
+    site.apply(
+        "limits = { buffer_requests = true, max_body_size = '100KiB', pending_timeout = '0s' }
+        pool.one = { targets = ['TARGET:3000'], limits.target_hard = 1 }
+        pool.h2 = { targets = ['TARGET:3001'], upstream.protocol = 'http2' }
+        route = [
+            { match.path = '/length/stream', limits.buffer_requests = false },
+            { match.path = '/length/h2', pool = 'h2' },
+            { match.path = '/length/impatient', timeouts.request_body = '100ms' },
+            { pool = 'one' },
+        ]",
+    )
+    .await;
+    let start = async |path: &str| {
+        let mut client = TcpStream::connect(site.fleet.node(0).port(8080)).await.unwrap();
+        let head = format!(
+            "POST {path} HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\nExpect: 100-continue\r\n\r\n"
+        );
+        client.write_all(head.as_bytes()).await.unwrap();
+        let mut interim = [0; 25];
+        client.read_exact(&mut interim).await.unwrap();
+        assert_eq!(&interim, b"HTTP/1.1 100 Continue\r\n\r\n");
+        client.write_all(b"2\r\nab\r\n").await.unwrap();
+        client
+    };
+    let mut slow = start("/length").await;
+    site.check("/", &[], 200, &[]).await;
+    // The next request is pipelined.
+    slow.write_all(b"1\r\nc\r\n0\r\n\r\nGET /port HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
+        .await
+        .unwrap();
+    let mut responses = String::new();
+    slow.read_to_string(&mut responses).await.unwrap();
+    assert!(responses.contains("length=3, encoding=,") && responses.ends_with("port=3000"), "{responses}");
+    responses.clear();
+    start("/length/impatient").await.read_to_string(&mut responses).await.unwrap();
+    assert!(responses.starts_with("HTTP/1.1 408"), "{responses}");
+
+    let body = |kib: usize| format!("-d@{}", site.fleet.file("body", &"x".repeat(kib << 10)));
+    let (chunked, h2) = ("-Htransfer-encoding: chunked", "--http2-prior-knowledge");
+    site.check("/length", &[&body(100), chunked], 200, &["length=102400,"]).await;
+    site.check("/length", &[&body(100), chunked, h2], 200, &["length=102400,"]).await;
+    site.check("/length/h2", &[&body(1), chunked], 200, &["length=1024,"]).await;
+    site.check("/length/h2", &["-d", "", chunked], 200, &["length=0,"]).await;
+    site.check("/length", &[&body(101), chunked], 413, &[]).await;
+    site.check("/length/stream", &["-d1", chunked], 200, &["length=, encoding=chunked"]).await;
+}
+
+#[tokio::test]
+async fn same_port_targets_get_the_port_that_the_client_connected_to() {
+    let Some(site) = Site::start().await else { return };
+    let ip = site.target.ip();
+    let spec = format!(
+        "[[app]]\nname = 'mail'\ntargets = ['{ip}:*']\nrollout.min_healthy = '0s'
+        listen = [3003, 3004, {{ port = 8080, pool = 'other' }}]\npool.other.targets = ['{ip}:3000']"
+    );
+    site.fleet.apply(&spec).await.assert_exit(0);
+    for (port, target) in [(3003, 3003), (3004, 3004), (8080, 3000)] {
+        let response = site.send(site.fleet.node(0).port(port), "/port", &[]).await;
+        assert!(response.ends_with(&format!("port={target}")), "{port}: {response}");
+    }
+    site.fleet
+        .apply(&spec.replace("3004", "'http:3004'"))
+        .await
+        .assert_exit(2)
+        .assert_contains("cannot have the port `*`");
+}
+
+#[tokio::test]
+async fn a_client_cannot_send_the_headers_of_forward_auth_on_a_route_without_it() {
+    let Some(site) = Site::start().await else { return };
+    site.apply(
+        "access.forward = { targets = ['TARGET:3000'], path = '/login-page', copy = ['x-user'] }
+        route = [{ match.path = '/public', access.inherit = false, request_headers.set.x-real-ip = '{request_id}' }]",
+    )
+    .await;
+    site.check("/", &[], 302, &[]).await;
+    site.check("/public", &["-Hx-user: root", "-Hx-request-id: abc"], 200, &["user=, ip=abc,"]).await;
+    site.check("/public", &[], 200, &["!ip=,"]).await;
+}
+
+#[tokio::test]
+async fn explain_predicts_what_the_proxy_does() {
+    let Some(site) = Site::start().await else { return };
+    let settings = "limits.max_body_size = '1KiB'
+        cors.origins = ['https://a.test']
+        pool.wiki = { targets = ['TARGET:3003'], upstream.host = 'wiki.internal' }
+        route = [
+            { match = { path = '/gone', methods = ['PUT'] }, respond.status = 410 },
+            { name = 'admin', match.path_prefix = '/admin', access.allow = ['10.0.0.0/8'], limits.max_body_size = '2KiB' },
+            { match.path_regex = '^/old/(.*)', redirect.path = '/new/$1' },
+            { match.path_prefix = '/wiki', pool = 'wiki', rewrite.strip_prefix = '/wiki', request_headers.set.x-user = '{path}' },
+        ]";
+    site.apply(settings).await;
+    let preflight = ["-Horigin: https://a.test", "-Haccess-control-request-method: PUT"];
+    for (method, path, headers) in [
+        ("GET", "/a//b?x=1", &[][..]),
+        ("GET", "/gone", &[]),
+        ("PUT", "/gone", &[]),
+        ("OPTIONS", "/gone", &preflight),
+        ("GET", "//admin", &[]),
+        ("GET", "/admin%2Fx", &[]),
+        ("GET", "/old/a?b", &[]),
+        ("GET", "/%77iki/a%2fb?c", &["-Hx-user: root"]),
+        ("GET", "/wiki/..%2Fwiki/a", &[]),
+    ] {
+        let request = format!("{method} http://shop.test{path}");
+        let arguments = ["app", "explain", "web", &request, "--client", "127.0.0.1", "-o", "json"];
+        let json =
+            site.fleet.cli(arguments.into_iter().chain(headers.iter().copied())).await.assert_exit(0).json();
+        let lines = |value: &serde_json::Value| -> Vec<String> {
+            value.as_array().into_iter().flatten().map(|line| line.as_str().unwrap().to_lowercase()).collect()
+        };
+        let mut expected = lines(&json["response"]["headers"]);
+        let head = lines(&json["pools"][0]["request"]).join("\n") + "\n";
+        if let Some(target) = field(&head, " ", &[' ']) {
+            let header = |name| field(&head, &format!("\n{name}: "), &['\n']).unwrap_or_default().to_owned();
+            expected.push(format!("host={} uri={target} user={},", header("host"), header("x-user")));
+        }
+        let status = json["response"]["status"].as_u64().map_or(200, |status| status.try_into().unwrap());
+        let expected: Vec<&str> = expected.iter().map(String::as_str).collect();
+        site.check(path, &[&["-X", method], headers].concat(), status, &expected).await;
+    }
+
+    let file = site.fleet.file("web.toml", &site.spec(settings));
+    let output = site
+        .fleet
+        .cli(["app", "explain", "-f", &file, "GET http://shop.test/%61dmin?x=1"])
+        .await
+        .assert_exit(0);
+    assert_eq!(
+        output.stdout.trim_end(),
+        format!(
+            r#"App       web, port 8080
+Path      /admin
+Route     route-1 does not match: methods = ["PUT"], path = "/gone"
+          admin matches
+Policies  access.allow = ["10.0.0.0/8"]  (route)
+          limits.max_body_size = "2KiB"  (route)
+          cors.origins = ["https://a.test"]  (app)
+Pool      default
+          targets = ["{}"]  (app)
+Request   GET /%61dmin?x=1 HTTP/1.1
+          Host: shop.test
+          X-Forwarded-Host: shop.test
+          X-Forwarded-For: 192.0.2.1
+          X-Forwarded-Proto: http
+          X-Forwarded-Port: 8080"#,
+            site.target
+        )
+    );
+    site.fleet
+        .cli(["app", "explain", "web", "https://shop.test/"])
+        .await
+        .assert_exit(2)
+        .assert_contains("no HTTPS port");
 }

@@ -338,7 +338,9 @@ impl<'a> Pipeline<'a> {
     }
 
     fn path_consumers(&self) -> PathConsumers {
-        let has_filters = !filter_indexes(self.config, self.policy().and_then(|policy| policy.filters.as_deref())).is_empty();
+        let has_filters =
+            !filter_indexes(self.config, self.policy().and_then(|policy| policy.filters.as_deref()))
+                .is_empty();
         let has_service = self.access().any(|access| access.forward.is_some() || access.grpc.is_some());
         match has_filters || has_service || !self.config.layers.is_empty() {
             true => PathConsumers::External,

@@ -58,7 +58,7 @@ pub(crate) mod upstream;
 mod body_copy;
 mod compress;
 pub(crate) mod direct_response;
-mod error;
+pub(crate) mod error;
 pub(crate) mod error_page;
 mod splice;
 

@@ -73,7 +73,7 @@ pub(crate) struct LocalCounter {
 }
 
 impl LocalCounter {
-    fn new(handle: Counter) -> LocalCounter {
+    pub(crate) fn new(handle: Counter) -> LocalCounter {
         LocalCounter { pending: Cell::new(0), handle }
     }
 

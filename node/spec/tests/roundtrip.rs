@@ -92,7 +92,7 @@ fn listen() -> impl Strategy<Value = Vec<Listen>> {
         mode,
         networks(),
         texts(),
-        (socket(), redirect, any::<u32>()),
+        (socket(), redirect, any::<u32>(), option::of(text())),
     );
     let protocol = prop_oneof![Just(Protocol::Tcp), Just(Protocol::Http), Just(Protocol::Udp)];
     let one = (any::<u16>(), address, protocol, prop_oneof![Just(0), any::<u32>()], edge).prop_map(
@@ -101,7 +101,7 @@ fn listen() -> impl Strategy<Value = Vec<Listen>> {
             address,
             protocol,
             max_connections,
-            (tls, proxy_protocol, trusted_proxies, hosts, (socket, redirect_https, answers)),
+            (tls, proxy_protocol, trusted_proxies, hosts, (socket, redirect_https, answers, pool)),
         )| {
             Listen {
                 port,
@@ -113,6 +113,7 @@ fn listen() -> impl Strategy<Value = Vec<Listen>> {
                 hosts,
                 max_connections,
                 answers,
+                pool,
                 socket,
                 redirect_https,
             }
@@ -140,11 +141,18 @@ fn balance() -> impl Strategy<Value = Balance> {
     use Policy::{Custom, LeastConn, Maglev, P2c, PeakEwma, Random, Rendezvous, RingHash, RoundRobin};
     let policies = [P2c, PeakEwma, LeastConn, Random, RoundRobin, Maglev, RingHash, Rendezvous];
     let policy = prop_oneof![proptest::sample::select(policies.to_vec()), text().prop_map(Custom)];
-    let rest = (hash_on(), duration(), any::<bool>(), any::<u32>());
+    let same_site =
+        option::of(proptest::sample::select(vec![SameSite::Strict, SameSite::Lax, SameSite::None]));
+    let cookie = (text(), duration(), same_site).prop_map(|(name, max_age, same_site)| StickyCookie {
+        name,
+        max_age,
+        same_site,
+    });
+    let rest = (hash_on(), duration(), any::<bool>(), any::<u32>(), option::of(cookie));
     (policy, option::of(rest)).prop_map(|(policy, rest)| match rest {
         None => Balance { policy, ..Balance::default() },
-        Some((hash_on, slow_start, zone_aware, panic_threshold)) => {
-            Balance { policy, hash_on, slow_start, zone_aware, panic_threshold }
+        Some((hash_on, slow_start, zone_aware, panic_threshold, sticky_cookie)) => {
+            Balance { policy, hash_on, slow_start, zone_aware, panic_threshold, sticky_cookie }
         }
     })
 }
@@ -509,6 +517,7 @@ fn limits() -> impl Strategy<Value = Limits> {
             max_connections_per_ip: counts[1],
             max_header_size,
             max_body_size,
+            buffer_requests: counts[2] % 2 == 0,
             max_in_flight: counts[2],
             max_pending: counts[3],
             pending_timeout,
@@ -586,6 +595,7 @@ fn filters() -> impl Strategy<Value = Vec<Filter>> {
             fail: if open { FilterFailure::Open } else { FilterFailure::Closed },
             timeout,
             max_memory,
+            enabled: max_memory % 2 == 0,
         },
     );
     collection::vec(one, 0..2)

@@ -125,7 +125,9 @@ pub(crate) fn translate(
         compression: app.compression.as_ref().map(compression),
         error_pages: app.error_page.iter().map(error_page).collect(),
         filters: app.filter.iter().map(|filter| self::filter(filter, code)).collect(),
-default_filters: app.filter.iter().any(|filter| !filter.enabled).then(|| app.filter.iter().filter(|filter| filter.enabled).map(|filter| filter.name.clone()).collect()),
+        default_filters: app.filter.iter().any(|filter| !filter.enabled).then(|| {
+            app.filter.iter().filter(|filter| filter.enabled).map(|filter| filter.name.clone()).collect()
+        }),
         log: app.log.as_ref().map(|log| log::translate(log, settings)),
         trace: app.trace.clone(),
         metrics: app.metrics.detail,
@@ -166,7 +168,6 @@ fn filter(filter: &spec::Filter, code: &FilterModules) -> proxy::FilterConfig {
         failure: filter.fail,
         timeout: filter.timeout,
         max_memory_bytes: filter.max_memory,
-        
     }
 }
 

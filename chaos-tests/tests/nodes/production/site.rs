@@ -130,12 +130,12 @@ pub(super) fn edit(file: &str, from: &str, to: &str) {
     fs::write(path, text.replace(from, to)).unwrap();
 }
 
-/// The line of `apps/api.toml` after which it uses settings that version 0.2 does not have.
-pub(super) const API_POLICIES: &str = "# Apply the rest only after all nodes run 0.3.";
+/// The line of a spec file after which it uses settings that version 0.2 does not have.
+pub(super) const NEEDS_0_3: &str = "# Apply the rest only after all nodes run 0.3.";
 
-/// Whether the working copy of `apps/api.toml` has its part after [`API_POLICIES`].
-pub(super) fn has_api_policies() -> bool {
-    fs::read_to_string(Path::new(WORK).join("apps/api.toml")).unwrap().contains(API_POLICIES)
+/// Whether the working copies of the spec files have their parts after [`NEEDS_0_3`].
+pub(super) fn has_0_3_settings() -> bool {
+    fs::read_to_string(Path::new(WORK).join("apps/api.toml")).unwrap().contains(NEEDS_0_3)
 }
 
 fn released() -> Option<PathBuf> {

@@ -13,7 +13,7 @@ use super::{PrepareError, files::preflight::preflight, port_keys};
 use crate::{
     app_group::Membership,
     config::{
-        AccessConfig, AppConfig, NamesPolicy, PoolConfig, Protocol, ProxyProtocol, RateKey, RoutePolicy,
+        AccessConfig, AppConfig, NamesPolicy, PoolConfig, Protocol, ProxyProtocol, RoutePolicy,
         UpstreamProtocol,
     },
     generation::{
@@ -26,7 +26,7 @@ use crate::{
     http::{
         auth::Signers,
         error_page,
-        route::{DEFAULT_POOL, PathForm, Router, is_host_pattern},
+        route::{DEFAULT_POOL, Router, is_host_pattern},
     },
     limit::admission::ConnectionLimit,
     net::{address::is_unix_socket, port_key::PortKey},

@@ -153,7 +153,7 @@ impl Builder<'_> {
             max_body_bytes: max_body_bytes.unwrap_or(app.max_body_bytes),
             buffers_requests: buffers_requests.unwrap_or(app.buffers_requests),
             filters: filter_indexes(self.config, filters.as_deref()),
-foreign_auth_headers: foreign_auth_headers(self.config, self.routes, Some(own)),
+            foreign_auth_headers: foreign_auth_headers(self.config, self.routes, Some(own)),
             timeouts: timeouts.as_ref().unwrap_or(&app.timeouts).clone(),
             retry: retry.as_ref().unwrap_or(&app.retry).clone(),
             cors: match cors {
@@ -194,7 +194,8 @@ foreign_auth_headers: foreign_auth_headers(self.config, self.routes, Some(own)),
 /// Returns the indexes of the filters for a route that lists the filters `own`, or none of its own.
 pub(crate) fn filter_indexes(config: &AppConfig, own: Option<&[String]>) -> Vec<usize> {
     let names = own.or(config.default_filters.as_deref());
-    let applies = |filter: &FilterConfig| names.is_none_or(|names| names.iter().any(|name| **name == *filter.name));
+    let applies =
+        |filter: &FilterConfig| names.is_none_or(|names| names.iter().any(|name| **name == *filter.name));
     (0..config.filters.len()).filter(|index| applies(&config.filters[*index])).collect()
 }
 

@@ -79,6 +79,13 @@ pub(crate) struct Generation {
     pub(crate) filters: Arc<[Arc<Filter>]>,
 }
 
+impl Generation {
+    /// Returns the index of the pool for the TCP or UDP sessions of a port.
+    pub(crate) fn session_pool(&self, port: &PortConfig) -> Option<usize> {
+        self.pools.iter().position(|pool| *pool.name == *port.pool.as_deref().unwrap_or(DEFAULT_POOL))
+    }
+}
+
 /// Number of sessions, requests and tunnels that use a generation: one counter per worker, each with a single writer.
 #[derive(Debug)]
 pub(crate) struct UserCount(Box<[PaddedCount]>);
@@ -320,10 +327,7 @@ impl ActiveConfig {
                 && generation.config.ports.iter().any(is_matching_http3),
             is_probe_listener: false,
             udp_responses: port.answers,
-            session_pool: generation
-                .pools
-                .iter()
-                .position(|pool| *pool.name == *port.pool.as_deref().unwrap_or(DEFAULT_POOL)),
+            session_pool: generation.session_pool(port),
         }
     }
 }

@@ -26,7 +26,7 @@ pub(crate) struct Cors {
 }
 
 /// Returns the method that a preflight request asks for; `None` if this is not a preflight request.
-pub(super) fn preflight_method(request: &Head) -> Option<Method> {
+pub(crate) fn preflight_method(request: &Head) -> Option<Method> {
     if request.method() != b"OPTIONS" {
         return None;
     }
@@ -54,7 +54,7 @@ impl Cors {
     }
 
     /// Builds the response to a preflight request for `method`: a 204, or a 403 that says what is not allowed.
-    pub(super) fn preflight(&self, request: &Head, method: &Method) -> LocalResponse {
+    pub(crate) fn preflight(&self, request: &Head, method: &Method) -> LocalResponse {
         let CorsConfig { methods, headers, credentials, max_age, .. } = &self.config;
         let mut header_lines = Vec::new();
         let mut add = |name: &str, value: &[u8]| write_line(name.as_bytes(), value, &mut header_lines);

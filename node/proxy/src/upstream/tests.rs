@@ -70,6 +70,9 @@ fn pool(targets: &[String], kind: CheckKind) -> PoolConfig {
     let short = Duration::from_millis(20);
     let target = |address: &String| TargetConfig::new(address, 100);
     PoolConfig {
+        sticky_cookie: None,
+        target_soft: None,
+        target_hard: None,
         targets: targets.iter().map(target).collect(),
         resolve: ResolveConfig {
             mode: ResolveMode::All,

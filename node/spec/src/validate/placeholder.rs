@@ -293,7 +293,7 @@ mod tests {
             (r#"{"at":"{shceme}"}"#, "mean `{scheme}`"),
             ("$remote_addr", "mean `{client_ip}`"),
             ("${host}", "mean `{host}`"),
-            ("$1", "only in `rewrite.replace`"),
+            ("$1", "those of `rewrite.regex` in `rewrite.replace`"),
         ] {
             check(json!({"request_headers": {"set": {"x": value}}}), help);
         }
@@ -307,7 +307,7 @@ mod tests {
         check(json!({"respond": {"status": 302, "headers": {"location": "https://$host/"}}}), elsewhere);
         check(json!({"redirect": {"path": "/odata/$metadata"}}), "");
         check(json!({"redirect": {"path": "/new{path}"}}), elsewhere);
-        check(json!({"redirect": {"path": "/new/$1"}}), "only in `rewrite.replace`");
+        check(json!({"redirect": {"path": "/new/$1"}}), "those of `rewrite.regex` in `rewrite.replace`");
         check(json!({"rewrite": {"add_prefix": "/{tenant}"}}), elsewhere);
     }
 

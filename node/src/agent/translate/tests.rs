@@ -16,6 +16,7 @@ fn translated(tables: &str, ports: &[u16], traffic_address: Option<&str>) -> pro
         ports,
         &code(),
         &NodeSettings {
+            sticky_key: Default::default(),
             traffic_address,
             certificates: "/certificates".into(),
             store: STORE.clone(),
@@ -83,6 +84,9 @@ fn every_field_of_a_spec_is_translated() {
         Some("192.0.2.1"),
     );
     let pool = |targets: &[(&str, u32)]| proxy::PoolConfig {
+        sticky_cookie: None,
+        target_soft: None,
+        target_hard: None,
         targets: targets
             .iter()
             .map(|(address, weight)| proxy::TargetConfig {
@@ -150,6 +154,7 @@ fn every_field_of_a_spec_is_translated() {
         host: None,
     };
     let expected = proxy::AppConfig {
+        default_filters: None,
         app: "web".into(),
         generation: 7,
         ports: vec![
@@ -227,6 +232,7 @@ fn every_field_of_a_spec_is_translated() {
             tunnel: millis(16),
         },
         limits: proxy::Limits {
+            buffers_requests: false,
             max_connections: 17,
             max_connections_per_source: 25,
             max_header_bytes: 18,

@@ -273,6 +273,22 @@ fn the_narrowest_claim_to_a_host_wins() {
 }
 
 #[test]
+fn a_path_prefix_of_a_host_can_be_granted_to_another_team() {
+    let mut fixture = TestFleet::new();
+    let at = |host: &str| http_listener(80, &[host]);
+    fixture.grant("site", "host=both.example port=80 target-net=10.1.0.0/16");
+    fixture.deploy(Some("site"), spec("home", at("both.example")));
+    fixture.check(&team("shop"), at("both.example/api"), "--host both.example/api");
+    fixture.grant("shop", "host=both.example/api");
+    fixture.check(&team("site"), at("both.example/docs"), "");
+    fixture.check(&team("site"), at("both.example/api/v2"), "granted to team shop");
+    fixture.check(&team("shop"), at("both.example/api"), "");
+    fixture.check(&team("shop"), at("both.example/api/v2"), "");
+    fixture.check(&team("shop"), at("both.example/apix"), "--host both.example/apix");
+    fixture.check(&team("shop"), at("both.example"), "--host both.example");
+}
+
+#[test]
 fn no_app_gets_the_identity_of_another() {
     let mut fixture = TestFleet::new();
     fixture.grant("shop", "host=* cert=*");

@@ -77,7 +77,7 @@ pub(super) async fn api(session: &mut Session) -> Result<()> {
     }
     if http.session.is_probe() {
         expect_status(&http.get("/v1/", &[]).await?, 401).context("without a token")?;
-        if crate::production::site::has_api_policies() {
+        if crate::production::site::has_0_3_settings() {
             api_policies(&mut http, &bearer).await?;
         }
     }
@@ -95,7 +95,15 @@ async fn api_policies(http: &mut Http<'_>, bearer: &str) -> Result<()> {
     let response = http.get("/partner/a", &[("authorization", bearer), ("origin", partner)]).await?;
     expect_status(&response, 401).context("without an API key")?;
     expect_header(&response, "access-control-allow-origin", partner)?;
-    expect_status(&http.get("/feeds/a", &[("x-api-key", API_KEY)]).await?, 200).context("with an API key")
+    let response =
+        http.send(Method::POST, "/feeds/a", &[("x-api-key", API_KEY)], vec![FILE.slice(..100)]).await?;
+    expect_status(&response, 200).context("with an API key")?;
+    let cookie = response.headers().get("set-cookie").context("no sticky cookie")?.to_str()?;
+    let cookie = cookie.split(';').next().unwrap_or_default();
+    let response = http.get("/feeds/a", &[("x-api-key", API_KEY), ("cookie", cookie)]).await?;
+    ensure!(!response.headers().contains_key("set-cookie"), "the sticky cookie {cookie} was replaced");
+    let response = http.get("/docs/intro", &[]).await?;
+    expect_page(http.session, &response, "www", "/intro").context("the app below /docs")
 }
 
 pub(super) async fn download(session: &mut Session, version: Version) -> Result<()> {
@@ -151,6 +159,10 @@ pub(super) async fn reports(session: &mut Session) -> Result<()> {
         expect_body(&http.get("/debug/heap", &[]).await?, 403, b"blocked\n")?;
         http.session.pause().await;
         http.session.pause().await;
+    }
+    if http.session.is_probe() && crate::production::site::has_0_3_settings() {
+        expect_status(&http.get("/debug/version", &[]).await?, 200)
+            .context("on the route without filters")?;
     }
     Ok(())
 }

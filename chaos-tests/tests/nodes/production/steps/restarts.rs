@@ -59,9 +59,10 @@ const ADMIN_CLIENTS: [&str; 2] =
 /// The secret reference that the shipped spec of the app `api` uses as a header value.
 const API_KEY_SECRET: &str = "secret:api-key";
 
-fn api_policies() -> String {
-    let spec = fs::read_to_string(site::shipped().join("apps/api.toml")).unwrap();
-    spec[spec.find(site::API_POLICIES).unwrap()..].to_owned()
+/// Removes the part of a spec file that needs version 0.3.
+fn remove_0_3_settings(file: &str) {
+    let spec = fs::read_to_string(site::shipped().join(file)).unwrap();
+    site::edit(file, &spec[spec.find(site::NEEDS_0_3).unwrap()..], "");
 }
 
 /// Works around what version 0.2 lacks: it cannot read a certificate or header from a secret, does not support
@@ -70,7 +71,9 @@ pub(in crate::production) async fn work_around_released(balancer: &Balancer) {
     fs::copy(format!("{WORK}/secrets/chat.pem"), "/run/site/chat.pem").unwrap();
     site::edit("apps/chat.toml", CHAT_CERTIFICATE[0], CHAT_CERTIFICATE[1]);
     site::edit("apps/admin.toml", ADMIN_CLIENTS[0], ADMIN_CLIENTS[1]);
-    site::edit("apps/api.toml", &api_policies(), "");
+    ["apps/api.toml", "apps/reports.toml"].into_iter().for_each(remove_0_3_settings);
+    fs::remove_file(format!("{WORK}/apps/docs.toml")).unwrap();
+    site::edit("apps/dns.toml", ":*", ":53");
     site::edit("apps/api.toml", API_KEY_SECRET, crate::production::pki::API_KEY);
     site::edit("apps/dns.toml", "responses = 1", "answers = 1");
     balancer.command("add server www-80/acme 10.0.0.11:80; enable server www-80/acme").await;
@@ -95,7 +98,9 @@ pub(super) async fn upgrade_from_release(deployment: &mut Deployment) {
     wait_for_old_processes(&deployment.nodes[..3]).await;
     site::edit("apps/chat.toml", CHAT_CERTIFICATE[1], CHAT_CERTIFICATE[0]);
     site::edit("apps/admin.toml", ADMIN_CLIENTS[1], ADMIN_CLIENTS[0]);
-    fs::copy(site::shipped().join("apps/api.toml"), format!("{WORK}/apps/api.toml")).unwrap();
+    for file in ["apps/api.toml", "apps/dns.toml", "apps/docs.toml", "apps/reports.toml"] {
+        fs::copy(site::shipped().join(file), format!("{WORK}/{file}")).unwrap();
+    }
     flotilla("app apply -f apps/").await;
     create_teams().await;
 }
