@@ -76,7 +76,9 @@ fn expand_same_port_targets(spec: &mut AppSpec) {
 /// `is_udp`: whether every port of the app is UDP.
 fn normalize_check(check: &mut Check, is_udp: bool) {
     check.kind = match check.kind {
-        CheckKind::Auto if check.http_fields().next().is_some() => CheckKind::Http,
+        CheckKind::Auto if check.http_fields().next().is_some() || !is_udp && !check.body.is_empty() => {
+            CheckKind::Http
+        }
         // Unless every port is UDP, `auto` already means a TCP check.
         CheckKind::Tcp if !is_udp => CheckKind::Auto,
         kind => kind,

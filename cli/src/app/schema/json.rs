@@ -49,7 +49,9 @@ fn definition(table: &Table<'_>, tables: &[Table<'_>]) -> Value {
     });
     match table.path {
         "app.listen" => json!({ "anyOf": [long_form, { "type": ["integer", "string"] }] }),
-        path if table.short_form.is_some() || path == "app.route.mirror" => {
+        path if table.short_form.is_some()
+            || ["app.route.mirror", "app.balance.sticky_cookie"].contains(&path) =>
+        {
             json!({ "anyOf": [long_form, { "type": "string" }] })
         }
         _ => long_form,
