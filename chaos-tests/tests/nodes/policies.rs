@@ -171,6 +171,28 @@ async fn access_on_a_route_adds_to_that_of_the_app_unless_it_opts_out() {
 }
 
 #[tokio::test]
+async fn each_target_gets_its_own_host_also_in_a_retry_and_all_rate_limits_of_the_app_apply() {
+    let Some(site) = Site::start().await else { return };
+    site.apply(
+        "limits.rate = [{ per_second = 100 }, { per_second = 8, per = '1h' }]
+        upstream.host = 'target'
+        balance = 'round_robin'
+        check = 'none'
+        pool.h1.targets = ['TARGET:3009', 'TARGET:3003']
+        pool.h2 = { targets = ['TARGET:3009', 'TARGET:3001'], upstream.protocol = 'http2' }
+        route = [{ match.path = '/h2', pool = 'h2' }, { pool = 'h1' }]",
+    )
+    .await;
+    // Nothing listens on port 3009.
+    for (path, port) in [("/", 3003), ("/h2", 3001)] {
+        for options in [&[][..], &[], &["-d1"], &["-d1"]] {
+            site.check(path, options, 200, &[&format!("host={}:{port} ", site.target.ip())]).await;
+        }
+    }
+    site.check("/", &[], 429, &[]).await;
+}
+
+#[tokio::test]
 async fn limits_and_timeouts_apply_to_their_route_and_rate_limits_survive_a_rollout() {
     let Some(site) = Site::start().await else { return };
     // The target behind `/slow` accepts connections, and never responds.

@@ -12,7 +12,7 @@ use flotilla_http::{h1::Framing, head::Head};
 use http::{Method, Uri};
 
 use crate::{
-    config::{AccessConfig, AppConfig, PortConfig, Protocol, RouteConfig, RoutePolicy, RouteTo},
+    config::{AccessConfig, AppConfig, PoolConfig, PortConfig, Protocol, RouteConfig, RoutePolicy, RouteTo},
     generation::policy::{filter_indexes, foreign_auth_headers},
     http::{
         cors::{self, Cors},
@@ -310,7 +310,10 @@ impl<'a> Pipeline<'a> {
 
     fn pool_request(&self, pool: String, weight: Option<u32>) -> PoolRequest {
         let mut head = self.head.clone();
-        if let Some(host) = self.config.pools.get(&pool).and_then(|pool| pool.host.as_ref()) {
+        let host = |pool: &'a PoolConfig| {
+            if pool.sends_target_host { Some("{target}") } else { pool.host.as_deref() }
+        };
+        if let Some(host) = self.config.pools.get(&pool).and_then(host) {
             headers::set_host(&mut head, host);
         }
         let mut text = Vec::new();

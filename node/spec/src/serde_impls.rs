@@ -56,13 +56,14 @@ macro_rules! always_a_table {
     )* };
 }
 
+mod limits;
 mod listen;
 mod log;
 mod overrides;
 mod rollout;
 mod route;
 
-pub(crate) use self::{overrides::one_or_more, route::MatchTable};
+pub(crate) use self::{limits::LimitsTable, overrides::one_or_more, route::MatchTable};
 
 /// Deserializes a type that accepts numbers as strings, as in `certificate: 2027`. Only this crate's own deserializer
 /// does that conversion.
@@ -108,7 +109,6 @@ always_a_table!(
     Resolve,
     Timeouts,
     Tls,
-    Limits,
     Rate,
     UpstreamOptions,
     UpstreamTls,
@@ -217,11 +217,6 @@ table!(Backoff { ; base: DurationText, max: DurationText } _this => Self::defaul
 table!(Timeouts {
     ; connect: DurationText, tls_handshake: DurationText, request_header: DurationText, request_body: DurationText, response_header: DurationText,
     request: DurationText, idle: DurationText, stream_idle: DurationText, tcp_idle: DurationText, udp_idle: DurationText, tunnel: DurationText
-} _this => Self::default());
-table!(Limits {
-    ; max_connections, max_connections_per_ip, max_header_size: SizeText, max_request_line: SizeText, max_header_fields,
-    max_requests_per_connection, max_body_size: SizeText, buffer_requests, max_in_flight,
-    max_pending, pending_timeout: DurationText, target_soft, target_hard, rate
 } _this => Self::default());
 table!(Rate { per_second; per: DurationText, key, burst, max_keys } _this => Self::default());
 table!(UpstreamOptions { ; max_idle, warm, idle_timeout: DurationText, tcp_keepalive, send_proxy, protocol, tls, host } _this => Self::default());

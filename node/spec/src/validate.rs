@@ -257,6 +257,15 @@ fn validate_pool_settings(spec: &AppSpec, pool: &PoolSettings<'_>, findings: &mu
     resilience::breaker(pool.breaker, findings);
     validate_upstream_options(&pool.upstream, findings);
     upstream::validate(&spec.listen, pool, findings);
+    if pool.has_host_per_target() && spec.access_tables().any(|(_, access)| access.signer.is_some()) {
+        findings
+            .add(
+                "upstream.host",
+                CONTRADICTION,
+                "a request is signed before its target is picked, so `Host` must not depend on the target",
+            )
+            .help("write the value of the header instead, such as `host = \"shop.internal\"`");
+    }
     udp::validate_upstream(&spec.listen, &pool.upstream, findings);
 }
 
@@ -365,7 +374,8 @@ fn validate_limits(limits: &Limits, findings: &mut Findings) {
         pending_timeout,
         target_soft,
         target_hard,
-        rate,
+        rate: _,
+        other_rates: _,
     } = limits;
     if *buffer_requests {
         validate_buffer_size(*max_body_size, findings);
@@ -382,7 +392,7 @@ fn validate_limits(limits: &Limits, findings: &mut Findings) {
         findings.add("limits.max_request_line", OUT_OF_RANGE, message);
     }
     resilience::concurrency_limits(*pending_timeout, *target_soft, *target_hard, findings);
-    rate.iter().for_each(|rate| resilience::rate_limit("limits.rate", rate, findings));
+    resilience::rate_limits(&limits.rates().collect::<Vec<_>>(), findings);
     let (min, max) = HEADER_BYTES;
     if !(min..=max).contains(max_header_size) {
         let message = format!(

@@ -523,6 +523,7 @@ fn limits() -> impl Strategy<Value = Limits> {
             pending_timeout,
             target_soft: counts[4],
             target_hard: counts[5],
+            other_rates: rate.iter().filter(|rate| rate.burst % 2 == 0).cloned().collect(),
             rate,
         },
     )

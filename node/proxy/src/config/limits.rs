@@ -88,6 +88,14 @@ pub struct Limits {
     pub pending_timeout: Duration,
     /// Rate limit per client; `None` = off.
     pub rate: Option<RateConfig>,
+    /// Further rate limits, which apply after `rate`.
+    pub other_rates: Vec<RateConfig>,
+}
+
+impl Limits {
+    pub(crate) fn rates(&self) -> impl Iterator<Item = &RateConfig> {
+        self.rate.iter().chain(&self.other_rates)
+    }
 }
 
 /// The default of [`Limits::max_requests_per_connection`]. It leaves HTTP/2 and HTTP/3 without a limit, because some of
@@ -111,6 +119,7 @@ impl Default for Limits {
             max_pending: 1000,
             pending_timeout: Duration::from_secs(2),
             rate: None,
+            other_rates: Vec::new(),
         }
     }
 }

@@ -40,6 +40,8 @@ pub struct PoolConfig {
     pub closes_sessions: bool,
     /// The `Host` header of requests to the pool; `None` = that of the client.
     pub host: Option<String>,
+    /// Whether the `Host` header of each request is the address of the target that receives it. Overrides `host`.
+    pub sends_target_host: bool,
     /// Sticky sessions by cookie; `None` = off.
     pub sticky_cookie: Option<StickyCookieConfig>,
     /// The pool's value for [`super::Limits::target_soft`]; `None` = that of the app.
@@ -80,6 +82,7 @@ impl Default for PoolConfig {
             accepts_any_certificate: false,
             closes_sessions: false,
             host: None,
+            sends_target_host: false,
             sticky_cookie: None,
             target_soft: None,
             target_hard: None,

@@ -80,7 +80,7 @@ impl Policies {
                 .filter(|_| !has_connection_wide_access(routes))
                 .into_iter()
                 .collect(),
-            rate_limits: config.limits.rate.iter().map(|rate| builder.rate_limiter("", rate)).collect(),
+            rate_limits: config.limits.rates().map(|rate| builder.rate_limiter("", rate)).collect(),
             auth: builder.auth(&config.access)?.into_iter().collect(),
             max_body_bytes: config.limits.max_body_bytes,
             buffers_requests: config.limits.buffers_requests,

@@ -13,6 +13,7 @@ use std::{
 
 use flotilla_http::{
     h1::{self, BodyError, Framing},
+    head::Head,
     pool::{Recycle, take_cleared},
 };
 use tokio::{io::AsyncWrite, net::TcpStream};
@@ -307,6 +308,16 @@ impl MessageWriter {
         self.is_last = false;
         self.allow_splice(false);
         &mut self.prefix
+    }
+
+    /// Replaces the head of a request of which nothing has been sent on the current connection. Body bytes that are
+    /// queued after the head are kept.
+    pub(crate) fn replace_request_head(&mut self, request: &Head) {
+        let Some(end) = memchr::memmem::find(&self.prefix, b"\r\n\r\n") else { return };
+        let mut head = Vec::with_capacity(end);
+        request.write_request_line(&mut head);
+        request.write_headers(&mut head);
+        self.prefix.splice(..end + 2, head);
     }
 
     /// The part of the message that has been serialized so far, in HTTP/1 format.

@@ -209,7 +209,7 @@ impl Router {
     pub(crate) fn for_app(config: &AppConfig) -> Result<Self, CompileError> {
         let pools: Vec<String> = config.pools.keys().cloned().collect();
         let form = if config.raw_paths { PathForm::Raw } else { PathForm::Normalized };
-        let is_limited_by_route = config.limits.rate.as_ref().is_some_and(|rate| rate.key == RateKey::Route);
+        let is_limited_by_route = config.limits.rates().any(|rate| rate.key == RateKey::Route);
         Ok(Self::compile(&config.routes, &pools, form)?.with_per_route_rate_limit(is_limited_by_route))
     }
 

@@ -163,10 +163,16 @@ pub(crate) fn send_upstream<F: RequestSource>(
                 return Err(ProxyError::Upstream("CONNECT is not supported for HTTP/2 targets\n"));
             }
             source.start_attempt(conn.is_http2() && req.has_body);
-            let required_protocol = state.required_protocol;
-            let sent =
-                send(worker, worker_config, deadline, &mut req, required_protocol, &mut source, &mut conn)
-                    .await;
+            let sent = send(
+                worker,
+                worker_config,
+                deadline,
+                &mut req,
+                (&state.picked.in_flight.0, state.required_protocol),
+                &mut source,
+                &mut conn,
+            )
+            .await;
             if req.has_body && !conn.is_http2() {
                 // The start of the body is now buffered after the head in HTTP/1.1 framing, so a retry can no longer
                 // use HTTP/2.

@@ -166,6 +166,11 @@ struct IdleConn {
 }
 
 impl LocalEndpoint {
+    /// Returns the endpoint's target as the value of a `Host` header.
+    pub(crate) fn authority(&self) -> &str {
+        flotilla_spec::authority(&self.target, self.settings.uses_tls())
+    }
+
     pub(crate) fn new(
         address: Address,
         settings: EndpointSettings,

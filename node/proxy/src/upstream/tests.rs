@@ -70,6 +70,7 @@ fn pool(targets: &[String], kind: CheckKind) -> PoolConfig {
     let short = Duration::from_millis(20);
     let target = |address: &String| TargetConfig::new(address, 100);
     PoolConfig {
+        sends_target_host: false,
         sticky_cookie: None,
         target_soft: None,
         target_hard: None,

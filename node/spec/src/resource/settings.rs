@@ -51,6 +51,7 @@ pub(super) fn limits(timeouts: &Timeouts, limits: &Limits) {
         target_soft: _,
         target_hard: _,
         rate: None | Some(Rate { key: _, per_second: _, per: _, burst: _, max_keys: _ }),
+        other_rates: _,
     } = limits;
 }
 

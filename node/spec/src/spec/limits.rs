@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use crate::units;
+use crate::{serde_impls::LimitsTable, units};
 
 /// Timeouts of an app; zero = off.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -49,17 +49,15 @@ pub struct Timeouts {
 
 /// Limits of an app, per node; 0 = no limit.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[serde(from = "LimitsTable")]
 pub struct Limits {
     /// Largest number of open connections of the app.
     pub max_connections: u32,
     /// Largest number of open connections of the app from one client address.
     pub max_connections_per_ip: u32,
     /// Largest size of a request head, in bytes: request line and headers together.
-    #[serde(deserialize_with = "units::size")]
     pub max_header_size: u64,
     /// Largest size of a request line, in bytes; 16 KiB at most.
-    #[serde(deserialize_with = "units::size")]
     pub max_request_line: u64,
     /// Largest number of headers in a request; 100 at most.
     pub max_header_fields: u32,
@@ -67,7 +65,6 @@ pub struct Limits {
     /// only, and any other value to all versions.
     pub max_requests_per_connection: u32,
     /// Largest size of a request body, in bytes.
-    #[serde(deserialize_with = "units::size")]
     pub max_body_size: u64,
     /// Whether request bodies are received completely before a target is picked. Requires `max_body_size`.
     pub buffer_requests: bool,
@@ -76,7 +73,6 @@ pub struct Limits {
     /// Largest number of requests and sessions that may be queued for free capacity; further ones are rejected.
     pub max_pending: u32,
     /// How long a request or session may stay queued for free capacity; zero = not at all.
-    #[serde(deserialize_with = "units::duration")]
     pub pending_timeout: Duration,
     /// Soft limit on the requests and sessions in flight per target address. Once it is reached, other addresses are
     /// preferred.
@@ -86,6 +82,15 @@ pub struct Limits {
     pub target_hard: u32,
     /// Rate limit per client; `None` = off.
     pub rate: Option<Rate>,
+    /// The further rate limits, if the spec has a list in `rate`. All of them apply.
+    pub other_rates: Vec<Rate>,
+}
+
+impl Limits {
+    /// Returns all rate limits of the app.
+    pub fn rates(&self) -> impl Iterator<Item = &Rate> {
+        self.rate.iter().chain(&self.other_rates)
+    }
 }
 
 /// A request rate limit per client and node. Requests above the limit get a 429 response.
@@ -154,6 +159,7 @@ impl Default for Limits {
             target_soft: 0,
             target_hard: 0,
             rate: None,
+            other_rates: Vec::new(),
         }
     }
 }

@@ -179,18 +179,29 @@ impl AppSpec {
 }
 
 impl PoolSettings<'_> {
-    /// Returns the `Host` header for requests to this pool; `None` = that of the client.
+    /// Returns the `Host` header for all requests to this pool; `None` = that of the client, or of each target.
     pub fn host_header(&self) -> Option<&str> {
         match &self.upstream.host {
             UpstreamHost::Client => None,
             UpstreamHost::Literal(host) => Some(host),
-            UpstreamHost::Target => self.targets.first().map(|target| self.authority(target)),
+            UpstreamHost::Target => self.authorities().next().filter(|_| !self.has_host_per_target()),
         }
     }
 
-    /// Returns a target's `host:port`, without the default port of the scheme (RFC 9110 §7.2).
-    pub(crate) fn authority<'t>(&self, target: &'t Target) -> &'t str {
-        let has_tls = self.upstream.tls.as_ref().is_some_and(|tls| tls.enabled);
-        target.address.strip_suffix(if has_tls { ":443" } else { ":80" }).unwrap_or(&target.address)
+    /// Whether the `Host` header of a request depends on the target that is picked for it.
+    pub fn has_host_per_target(&self) -> bool {
+        let first = self.authorities().next();
+        self.upstream.host == UpstreamHost::Target && self.authorities().any(|host| Some(host) != first)
     }
+
+    /// Returns each target's address as the value of a `Host` header.
+    pub(crate) fn authorities(&self) -> impl Iterator<Item = &str> {
+        let has_tls = self.upstream.tls.as_ref().is_some_and(|tls| tls.enabled);
+        self.targets.iter().map(move |target| authority(&target.address, has_tls))
+    }
+}
+
+/// Returns `host:port` without the default port of the scheme (RFC 9110 §7.2).
+pub fn authority(address: &str, has_tls: bool) -> &str {
+    address.strip_suffix(if has_tls { ":443" } else { ":80" }).unwrap_or(address)
 }

@@ -34,7 +34,7 @@ pub enum UpstreamHost {
     /// The `Host` header that the client sent.
     #[default]
     Client,
-    /// The address of the pool's targets as the spec has it, which must be the same for all of them.
+    /// The `Host` header is the address of the target that receives the request, as written in the spec.
     Target,
     Literal(String),
 }

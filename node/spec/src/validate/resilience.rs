@@ -34,7 +34,7 @@ pub(super) fn concurrency_limits(pending_timeout: Duration, soft: u32, hard: u32
     }
 }
 
-pub(super) fn rate_limit(path: &str, rate: &Rate, findings: &mut Findings) {
+fn rate_limit(path: &str, rate: &Rate, findings: &mut Findings) {
     let Rate { key, per_second, per, burst, max_keys } = rate;
     findings.check_range(&format!("{path}.per_second"), *per_second, 1..=MAX_RATE);
     findings.check_duration(&format!("{path}.per"), *per, Duration::from_secs(1)..=MAX_WINDOW);
@@ -93,4 +93,15 @@ pub(super) fn retry(retry: &Retry, timeouts: &Timeouts, findings: &mut Findings)
         findings.add("retry.backoff", CONTRADICTION, message);
     }
     findings.check_range("retry.budget", *budget, 0..=100);
+}
+
+/// Checks the rate limits of an app or a route.
+pub(super) fn rate_limits(rates: &[&Rate], findings: &mut Findings) {
+    /// Largest number of rate limits of an app or a route. Every request is counted against each.
+    const MAX_RATE_LIMITS: usize = 8;
+    findings.check_range("limits.rate", rates.len(), 0..=MAX_RATE_LIMITS);
+    for (index, rate) in rates.iter().enumerate() {
+        let path = if rates.len() == 1 { "limits.rate".to_owned() } else { format!("limits.rate[{index}]") };
+        rate_limit(&path, rate, findings);
+    }
 }

@@ -111,23 +111,17 @@ pub(super) fn validate_verification(path: &str, tls: Option<&UpstreamTls>, findi
 }
 
 fn validate_host(pool: &PoolSettings<'_>, findings: &mut Findings) {
-    const HINT: &str = "write the value of the header instead, such as `host = \"shop.internal\"`";
-    let Some(host) = pool.host_header() else { return };
-    if pool.upstream.host != UpstreamHost::Target {
-        if !is_authority(host) {
-            findings
-                .add("upstream.host", WRONG_VALUE, format!("`{host}` is not a host with an optional port"))
-                .help("write \"client\", \"target\", or a value such as \"shop.internal:8080\"");
+    match &pool.upstream.host {
+        UpstreamHost::Literal(host) if !is_authority(host) => findings
+            .add("upstream.host", WRONG_VALUE, format!("`{host}` is not a host with an optional port"))
+            .help("write \"client\", \"target\", or a value such as \"shop.internal:8080\""),
+        UpstreamHost::Target => {
+            if let Some(target) = pool.authorities().find(|host| !is_authority(host)) {
+                findings
+                    .add("upstream.host", CONTRADICTION, format!("the target `{target}` has no host name"))
+                    .help("write the value of the header instead, such as `host = \"shop.internal\"`");
+            }
         }
-    } else if let Some(other) = pool.targets.iter().find(|target| pool.authority(target) != host) {
-        let message = format!(
-            "`host = \"target\"` needs one host for the whole pool, but pool `{}` has `{host}` and `{}`",
-            pool.name, other.address
-        );
-        findings.add("upstream.host", NOT_SUPPORTED, message).help(HINT);
-    } else if !is_authority(host) {
-        findings
-            .add("upstream.host", CONTRADICTION, format!("the target `{host}` has no host name"))
-            .help(HINT);
+        UpstreamHost::Client | UpstreamHost::Literal(_) => {}
     }
 }

@@ -84,6 +84,7 @@ fn every_field_of_a_spec_is_translated() {
         Some("192.0.2.1"),
     );
     let pool = |targets: &[(&str, u32)]| proxy::PoolConfig {
+        sends_target_host: false,
         sticky_cookie: None,
         target_soft: None,
         target_hard: None,
@@ -233,6 +234,7 @@ fn every_field_of_a_spec_is_translated() {
         },
         limits: proxy::Limits {
             buffers_requests: false,
+            other_rates: Vec::new(),
             max_connections: 17,
             max_connections_per_source: 25,
             max_header_bytes: 18,

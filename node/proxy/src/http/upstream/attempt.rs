@@ -15,12 +15,12 @@ use crate::{
     http::{
         body::{MessageWriter, TransferError},
         deadline::{Deadline, TimeoutKind},
-        splice,
+        headers, splice,
     },
     metrics::AppMetrics,
     net::body_io::BodyIo as _,
     runtime::clock::Expiry,
-    upstream::conn::UpstreamConn,
+    upstream::{conn::UpstreamConn, conn_pool::LocalEndpoint},
     worker::Worker,
 };
 
@@ -69,48 +69,59 @@ fn min_timeout(one: Duration, other: Duration) -> Duration {
 }
 
 /// Sends the request and reads the response head. Returns how far the upload had progressed by then.
-#[expect(clippy::manual_async_fn, reason = "an async fn stores its arguments twice")]
 pub(super) fn send<F: RequestSource>(
     worker: &Worker,
     worker_config: &WorkerConfig,
     deadline: &mut Deadline,
     req: &mut UpstreamRequest<'_>,
-    required_protocol: UpstreamProtocol,
+    (endpoint, required_protocol): (&LocalEndpoint, UpstreamProtocol),
     source: &mut F,
     conn: &mut UpstreamConn,
 ) -> impl Future<Output = Result<UploadState, AttemptError>> {
-    async move {
-        let policy = req.policy;
-        let metrics = &worker_config.local.metrics;
-        let UpstreamRequest { request, request_writer, response, has_body, expects_continue, .. } = req;
-        // A gRPC stream may be idle for longer than an upload.
-        let is_stream = required_protocol == UpstreamProtocol::Http2;
-        let mut attempt = Attempt {
-            worker,
-            metrics,
-            written_before: request_writer.bytes_written(),
-            upload: if *expects_continue { UploadState::AwaitingContinue } else { UploadState::Sending },
-            has_body: *has_body,
-            interim_bytes: 0,
-            is_blocked: false,
-            send_timeout: match is_stream {
-                true => policy.timeouts.stream_idle,
-                false => min_timeout(policy.timeouts.response_header, SEND_TIMEOUT),
-            },
-            read_timeout: if is_stream { policy.timeouts.stream_idle } else { policy.timeouts.request_body },
-            response_timeout: min_timeout(policy.timeouts.response_header, policy.retry.per_try_timeout),
-            deadline,
-            source,
-            conn,
-            request_writer,
-            response,
-        };
-        attempt.start(request)?;
-        poll_fn(|cx| attempt.poll(cx)).await
-    }
+    let policy = req.policy;
+    let sends_target_host = worker_config.local.pools[req.pool].config.sends_target_host;
+    let metrics = &worker_config.local.metrics;
+    let UpstreamRequest { request, request_writer, response, has_body, expects_continue, .. } = req;
+    // A gRPC stream may be idle for longer than an upload.
+    let is_stream = required_protocol == UpstreamProtocol::Http2;
+    let mut attempt = Attempt {
+        worker,
+        metrics,
+        written_before: request_writer.bytes_written(),
+        upload: if *expects_continue { UploadState::AwaitingContinue } else { UploadState::Sending },
+        has_body: *has_body,
+        interim_bytes: 0,
+        is_blocked: false,
+        send_timeout: match is_stream {
+            true => policy.timeouts.stream_idle,
+            false => min_timeout(policy.timeouts.response_header, SEND_TIMEOUT),
+        },
+        read_timeout: if is_stream { policy.timeouts.stream_idle } else { policy.timeouts.request_body },
+        response_timeout: min_timeout(policy.timeouts.response_header, policy.retry.per_try_timeout),
+        deadline,
+        source,
+        conn,
+        request_writer,
+        response,
+    };
+    let started = match sends_target_host && request.method() != b"CONNECT" {
+        true => attempt.start_with_host(request, endpoint.authority()),
+        false => attempt.start(request),
+    };
+    let mut failure = started.err();
+    poll_fn(move |cx| failure.take().map_or_else(|| attempt.poll(cx), |failure| Poll::Ready(Err(failure))))
 }
 
 impl<F: RequestSource> Attempt<'_, F> {
+    /// Starts the attempt with another `Host` header.
+    #[cold]
+    fn start_with_host(&mut self, request: &Head, host: &str) -> Result<(), AttemptError> {
+        let mut request = request.clone();
+        headers::set_host(&mut request, host);
+        self.request_writer.replace_request_head(&request);
+        self.start(&request)
+    }
+
     fn start(&mut self, request: &Head) -> Result<(), AttemptError> {
         if let Some(sent) = self.conn.send_http2_head(request, &self.metrics.sent_upstream) {
             sent.map_err(AttemptError::from)?;

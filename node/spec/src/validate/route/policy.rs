@@ -6,9 +6,6 @@ use crate::{
     validate::{Findings, cors, resilience, validate_buffer_size, validate_compression, validate_timeouts},
 };
 
-/// Largest number of rate limits on one route. Every request is counted against each.
-const MAX_RATE_LIMITS: usize = 8;
-
 pub(super) fn validate(path: &str, route: &Route, spec: &AppSpec, findings: &mut Findings) {
     let Route { timeout, limits, timeouts, retry, cors, compression, filter, .. } = route;
     if timeout.is_some() && timeouts.request.is_some() {
@@ -27,15 +24,7 @@ pub(super) fn validate(path: &str, route: &Route, spec: &AppSpec, findings: &mut
                 .add("filter", UNKNOWN_NAME, format!("the app has no filter `{name}`"))
                 .help("a route lists filters by the `name` of their `[[app.filter]]`");
         }
-        findings.check_range("limits.rate", limits.rate.len(), 0..=MAX_RATE_LIMITS);
-        for (index, rate) in limits.rate.iter().enumerate() {
-            let path = if limits.rate.len() == 1 {
-                "limits.rate".to_owned()
-            } else {
-                format!("limits.rate[{index}]")
-            };
-            resilience::rate_limit(&path, rate, findings);
-        }
+        resilience::rate_limits(&limits.rate.iter().collect::<Vec<_>>(), findings);
         let effective = RouteTimeouts { request: timeout.or(timeouts.request), ..timeouts.clone() }
             .resolve(&spec.timeouts);
         if *timeouts != RouteTimeouts::default() {
