@@ -99,6 +99,8 @@ pub const FIELDS: &[(&str, Option<&str>, SchemaVersion)] = &[
     ("route.log", None, SchemaVersion::V0_3),
     ("route.filter", None, SchemaVersion::V0_3),
     ("filter.enabled", None, SchemaVersion::V0_3),
+    // `*` stands for any pool.
+    ("pool.*.limits", None, SchemaVersion::V0_3),
     ("listen.pool", None, SchemaVersion::V0_3),
     ("balance.sticky_cookie", None, SchemaVersion::V0_3),
     ("limits.buffer_requests", None, SchemaVersion::V0_3),
@@ -460,6 +462,9 @@ fn is_set(part: &Value, path: &str, value: Option<&str>) -> bool {
         return items.iter().any(|item| is_set(item, path, value));
     }
     match path.split_once('.') {
+        Some(("*", rest)) => {
+            part.as_object().is_some_and(|tables| tables.values().any(|table| is_set(table, rest, value)))
+        }
         Some((table, rest)) => part.get(table).is_some_and(|inner| is_set(inner, rest, value)),
         None => part.get(path).is_some_and(|set| value.is_none_or(|value| set == value)),
     }

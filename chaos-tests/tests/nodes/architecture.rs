@@ -109,7 +109,7 @@ fn every_test_binary_with_tasks_or_threads_has_the_panic_guard() {
 }
 
 #[test]
-fn the_cli_uses_the_node_crate_only_where_it_starts_nodes() {
+fn the_cli_uses_the_node_crate_only_where_it_runs_node_code() {
     let cli = root().join("cli/src");
     let uses_node_crate = |(path, text): (PathBuf, String)| {
         text.contains("flotilla_node").then(|| path.strip_prefix(&cli).unwrap().to_str().unwrap().to_owned())
@@ -118,7 +118,7 @@ fn the_cli_uses_the_node_crate_only_where_it_starts_nodes() {
     assert!(dependents.contains("node.rs"), "node.rs must use flotilla_node to start nodes: {dependents:?}");
     for path in &dependents {
         assert!(
-            matches!(path.as_str(), "node.rs" | "node/upgrade.rs" | "proxy.rs" | "dev.rs")
+            matches!(path.as_str(), "node.rs" | "node/upgrade.rs" | "proxy.rs" | "dev.rs" | "app/explain.rs")
                 || path.starts_with("dev/")
                 // Compiled only for tests: they generate the reference docs for node settings and log fields.
                 || matches!(path.as_str(), "reference/fields.rs" | "reference/logs.rs"),

@@ -353,6 +353,11 @@ async fn apps_share_a_host_by_path_prefix_and_change_independently() {
     let api = |name: &str, settings: &str| site.spec(settings).replace("'web'", &format!("'{name}'"));
     site.fleet.apply(&api("api", "hosts = ['shop.test/api/']\nupstream.host = 'api'")).await.assert_exit(0);
     site.check("/", &[], 404, &[]).await;
+    site.fleet
+        .apply(&api("staff", "hosts = ['shop.test/a']\naccess.allow = ['10.0.0.0/8']"))
+        .await
+        .assert_exit(0);
+    site.check("/a", &[], 403, &[]).await;
     site.apply("hosts = ['shop.test/']").await;
     site.check("/api", &[], 200, &["host=api uri=/api "]).await;
     site.check("/%61pi/a", &["--http2-prior-knowledge"], 200, &["host=api "]).await;
@@ -466,7 +471,8 @@ async fn explain_predicts_what_the_proxy_does() {
     for (method, path, headers) in [
         ("GET", "/a//b?x=1", &[][..]),
         ("GET", "/gone", &[]),
-        ("PUT", "/gone", &[]),
+        ("PUT", "/gone", &preflight[..1]),
+        ("OPTIONS", "/", &["-Hmax-forwards: 0"]),
         ("OPTIONS", "/gone", &preflight),
         ("GET", "//admin", &[]),
         ("GET", "/admin%2Fx", &[]),

@@ -14,6 +14,8 @@ use crate::{
     spec_file,
 };
 
+const DAY_SECS: u64 = 24 * 3600;
+
 /// Show how an app handles a request, without sending it
 ///
 /// Prints the normalised path, the matching route and why earlier routes do not match, the policies that apply, and the
@@ -22,9 +24,8 @@ use crate::{
 #[command(
     allow_missing_positional = true,
     after_help = "Examples:
-  flotilla app explain shop 'GET https://shop.example//admin?x=1'
-  flotilla app explain -f shop.toml 'POST https://shop.example/login' --client 10.0.0.7
-  flotilla app explain -f apps/ api https://api.example/v1 -H 'x-canary: 1'"
+    flotilla app explain web 'GET http://web.example//admin?x=1'
+  flotilla app explain -f web.toml 'POST http://web.example/login' -H 'x-canary: 1' --client 10.0.0.7"
 )]
 pub(crate) struct Args {
     /// Name of the app; optional if --file has only one
@@ -54,7 +55,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     let explanation = flotilla_node::explain(&app, &request).map_err(|error| {
         Failure::new(Exit::Usage, format!("failed to explain the request for app `{}`: {error}", app.name))
             .help(
-                "write the request as 'GET https://HOST/PATH', with a scheme and a host that the app serves",
+                "only HTTP requests can be explained: write 'GET https://HOST/PATH', with a scheme and a host that the app serves",
             )
     })?;
     globals.output.emit(
@@ -142,6 +143,12 @@ fn render(app: &AppSpec, explanation: &Explanation, style: Style) -> String {
     };
     let settings = |settings: Vec<EffectiveSetting>| {
         settings.into_iter().map(move |EffectiveSetting { field, value, level }| {
+            // The canonical form writes 180 days as `5months27days19h12m`.
+            let duration = value.as_str().and_then(|text| flotilla_spec::parse_duration(text).ok());
+            let days = duration
+                .map(|duration| duration.as_secs())
+                .filter(|secs| *secs > DAY_SECS && secs % DAY_SECS == 0);
+            let value = days.map_or(value, |secs| format!("{}days", secs / DAY_SECS).into());
             format!("{field} = {value}  {}", style.dim(&format!("({})", level_name(level))))
         })
     };
@@ -157,8 +164,10 @@ fn render(app: &AppSpec, explanation: &Explanation, style: Style) -> String {
         let unmet: Vec<_> = unmet.map(|(field, value)| format!("{field} = {value}")).collect();
         style.dim(&format!("{name} does not match: {}", unmet.join(", ")))
     });
-    let matched =
-        explanation.route.as_ref().map_or("none".to_owned(), |route| format!("{} matches", route.name));
+    let matched = explanation
+        .route
+        .as_ref()
+        .map_or("no route matches".to_owned(), |route| format!("{} matches", route.name));
     section("Route", skipped.chain([matched]).collect());
     section("Policies", settings(policies(app, explanation)).collect());
     match &explanation.outcome {

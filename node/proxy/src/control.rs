@@ -911,9 +911,22 @@ impl ControlState {
             self.last_id += 1;
             let PortKey { address, port, transport } = key;
             let (bindings, datagram_router) = (Arc::default(), OnceLock::new());
-            let listener =
-                ListenerState { id: self.last_id, address, port, transport, bindings, datagram_router };
+            let listener = ListenerState {
+                id: self.last_id,
+                address,
+                port,
+                transport,
+                bindings,
+                datagram_router,
+                tcp_bindings: Default::default(),
+            };
             self.ports.insert(key, Box::new(Port::new(listener, sockets)));
+        }
+        for http3 in
+            config.ports.iter().filter(|port| port.protocol == Protocol::Http3).map(PortKey::from_config)
+        {
+            let tcp = self.ports.get(&PortKey { transport: TransportProtocol::Tcp, ..http3 });
+            self.ports[&http3].listener.tcp_bindings.store(tcp.map(|tcp| Arc::clone(&tcp.listener.bindings)));
         }
         for (key, claims) in port_keys(config).zip(&**claims) {
             let mut holds = self.apps.get(&config.app).map(|app| app.held_hosts(key)).unwrap_or_default();

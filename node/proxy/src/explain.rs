@@ -8,24 +8,31 @@ use std::{
     sync::Arc,
 };
 
-use flotilla_http::{h1::Framing, head::Head};
+use flotilla_http::{
+    h1::Framing,
+    head::{Head, KnownHeader},
+};
 use http::{Method, Uri};
 
 use crate::{
-    config::{AccessConfig, AppConfig, PoolConfig, PortConfig, Protocol, RouteConfig, RoutePolicy, RouteTo},
+    config::{
+        AccessConfig, AppConfig, PoolConfig, PortConfig, Protocol, RouteConfig, RoutePolicy, RouteTo,
+        TlsVersion,
+    },
     generation::policy::{filter_indexes, foreign_auth_headers},
     http::{
         cors::{self, Cors},
         direct_response::{LocalResponse, Redirect},
         error::ProxyError,
+        error_page,
         headers::{self, BadRequest, ClientInfo, RequestOptions},
         path::{self, OriginalPath},
         rewrite::TemplateInput,
         route::{DEFAULT_POOL, PathConsumers, PathForm, RouteDestination, RouteRequest, Router, SafePath},
     },
     metrics::LocalCounter,
-    net::ip_rules::IpAccessList,
-    port::{AmbiguousPath, HostClaim, HostClaims, HostTable, PortBinding},
+    net::ip_rules::{IpAccessList, Networks},
+    port::{AmbiguousPath, HostClaim, HostClaims, HostTable, PortBinding, connection_info::TlsSession},
 };
 
 /// The request to explain.
@@ -103,7 +110,6 @@ pub enum ExplainError {
 
 /// The client's address if the request has none (RFC 5737).
 const EXAMPLE_CLIENT: [u8; 4] = [192, 0, 2, 1];
-const HEAD_BYTES_MAX: usize = 64 * 1024;
 
 /// The state of the request on its way through the phases.
 struct Pipeline<'a> {
@@ -121,7 +127,7 @@ struct Pipeline<'a> {
 
 /// Returns the decisions that a proxy with this configuration makes on the request.
 pub fn explain(config: &AppConfig, request: &Request) -> Result<Explanation, ExplainError> {
-    let (head, is_secure, number) = parse_request(request)?;
+    let (head, is_secure, number) = parse_request(request, config.limits.max_header_bytes)?;
     // A load balancer may listen on another port than the nodes.
     let ports = || {
         config.ports.iter().filter(|port| port.protocol == Protocol::Http && port.tls.is_some() == is_secure)
@@ -145,13 +151,13 @@ pub fn explain(config: &AppConfig, request: &Request) -> Result<Explanation, Exp
     let result = is_claimed
         .map_err(|AmbiguousPath| ProxyError::BadRequest(BadRequest::AmbiguousPath))
         .and_then(|()| pipeline.run(port));
-    let outcome = result.map_or_else(|error| response(&error.to_response()), Outcome::Forwarded);
+    let outcome = result.map_or_else(|error| pipeline.local_response(&error), Outcome::Forwarded);
     let route = pipeline.route.map(|index| MatchedRoute { index, name: router.name(index).to_owned() });
     Ok(Explanation { port: port.port, path: pipeline.path, skipped: pipeline.skipped, route, outcome })
 }
 
 /// Returns the request's head, whether its URL is `https`, and the URL's port.
-fn parse_request(request: &Request) -> Result<(Head, bool, u16), ExplainError> {
+fn parse_request(request: &Request, bytes_max: usize) -> Result<(Head, bool, u16), ExplainError> {
     let invalid_url = || ExplainError::Request(format!("`{}` is not an http or https URL", request.url));
     let (scheme, rest) = request.url.split_once("://").ok_or_else(invalid_url)?;
     let rest = rest.split('#').next().unwrap_or_default();
@@ -169,8 +175,13 @@ fn parse_request(request: &Request) -> Result<(Head, bool, u16), ExplainError> {
     }
     lines.extend(request.headers.iter().map(|(name, value)| format!("{name}: {value}")));
     let text = lines.join("\r\n") + "\r\n\r\n";
+    if bytes_max != 0 && text.len() > bytes_max {
+        return Err(ExplainError::Request(
+            "its head exceeds `limits.max_header_size`, so it gets a 431".to_owned(),
+        ));
+    }
     let mut head = Head::default();
-    match head.parse_request(text.as_bytes(), HEAD_BYTES_MAX) {
+    match head.parse_request(text.as_bytes(), usize::MAX) {
         Ok(Some(length)) if length == text.len() => Ok((head, is_secure, port)),
         Ok(_) | Err(_) => {
             Err(ExplainError::Request("the method, the path or a header is not valid HTTP".to_owned()))
@@ -202,11 +213,13 @@ fn check_host(
 
 impl<'a> Pipeline<'a> {
     fn run(&mut self, port: &PortConfig) -> Result<Vec<PoolRequest>, ProxyError> {
+        let trusted = Networks::new(&port.trusted_proxies);
+        self.client_info.apply_forwarded_headers(&self.head, self.client.and(Some(&trusted)));
         self.head.remove_connection_options();
         let method =
             Method::from_bytes(self.head.method()).map_err(|_| ProxyError::BadRequest(BadRequest::Method))?;
         let body = headers::check_request(&self.head, &method).map_err(ProxyError::BadRequest)?;
-        if let Some(https_port) = port.redirect_https {
+        if let Some(https_port) = port.redirect_https.filter(|_| !self.client_info.is_secure()) {
             self.check_address()?;
             let redirect = Redirect::to_https(https_port).response_for(&self.head, None, &self.client_info);
             return Err(
@@ -229,7 +242,15 @@ impl<'a> Pipeline<'a> {
         if max != 0 && matches!(body, Framing::Length(length) if length > max) {
             return Err(ProxyError::BodyTooLarge);
         }
-        self.rewrite(body)?;
+        let verifies_clients =
+            self.config.ports.iter().filter_map(|port| port.tls.as_ref()).any(|tls| tls.client_ca.is_some());
+        if verifies_clients || !self.client_info.is_peer_trusted() {
+            self.head.retain(|header| header.kind != KnownHeader::ClientCert);
+        }
+        if let Some(response) = headers::loop_detection::decrement_max_forwards(&mut self.head) {
+            return Err(ProxyError::LocalResponse(response));
+        }
+        self.rewrite(body, port)?;
         Ok(pools.into_iter().map(|(pool, weight)| self.pool_request(pool, weight)).collect())
     }
 
@@ -247,10 +268,7 @@ impl<'a> Pipeline<'a> {
         if let Some(method) = cors::preflight_method(&self.head) {
             let input = RouteRequest { method: &method, ..input };
             self.route = router.route(&input).and_then(|route| route.index);
-            let policy = self
-                .policy()
-                .map_or(config.cors.as_ref(), |policy| policy.cors.resolve(config.cors.as_ref()));
-            if let Some(Ok(cors)) = policy.map(Cors::compile) {
+            if let Some(cors) = self.cors() {
                 self.skipped = skipped_routes(config, self.route, &input);
                 return Err(ProxyError::from_response(cors.preflight(&self.head, &method)));
             }
@@ -283,7 +301,7 @@ impl<'a> Pipeline<'a> {
         })
     }
 
-    fn rewrite(&mut self, body: Framing) -> Result<(), ProxyError> {
+    fn rewrite(&mut self, body: Framing, port: &PortConfig) -> Result<(), ProxyError> {
         let overrides: Vec<_> =
             self.config.routes.iter().map(|route| (route.name.clone(), route.policy.clone())).collect();
         for name in foreign_auth_headers(self.config, &overrides, self.policy()) {
@@ -292,8 +310,21 @@ impl<'a> Pipeline<'a> {
         let options = RequestOptions { upgrade: headers::is_upgrade(&self.head), body, default_host: "" };
         headers::sanitize_request(&mut self.head, &self.client_info, options);
         if let Some(filters) = self.route.and_then(|route| self.router.route_filters(route)) {
-            let input =
-                TemplateInput { request_id: b"{request_id}", ..TemplateInput::new(&self.client_info) };
+            let (name, version) =
+                (headers::without_port(headers::host_of(&self.head)).to_owned(), Some(TlsVersion::V13));
+            let tls = port.tls.as_ref().map(|_| TlsSession {
+                alpn: None,
+                version,
+                cipher: None,
+                name: Some(name),
+                peer_certificate: None,
+            });
+            self.client_info.tls = tls.as_ref().and(version);
+            let input = TemplateInput {
+                request_id: b"{request_id}",
+                tls: tls.as_ref(),
+                ..TemplateInput::new(&self.client_info)
+            };
             filters.request.apply_to_request(&mut self.head, input);
             if self.config.raw_paths {
                 filters.rewrite.apply(&mut self.head);
@@ -322,6 +353,25 @@ impl<'a> Pipeline<'a> {
         PoolRequest { pool, weight, head: String::from_utf8_lossy(&text).into_owned() }
     }
 
+    fn local_response(&self, error: &ProxyError) -> Outcome {
+        let page = error_page::for_proxy_error(&self.config.error_pages, error, &self.head);
+        let mut response = page.unwrap_or_else(|| error.to_response());
+        if let Some(cors) = self.cors().filter(|_| cors::preflight_method(&self.head).is_none()) {
+            cors.apply_to_local(cors::origin(&self.head), &mut response);
+        }
+        let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+        Outcome::Response {
+            status: response.status,
+            head: text(&response.header_lines),
+            body: text(&response.body),
+        }
+    }
+
+    fn cors(&self) -> Option<Cors> {
+        let app = self.config.cors.as_ref();
+        Cors::compile(self.policy().map_or(app, |policy| policy.cors.resolve(app))?).ok()
+    }
+
     fn policy(&self) -> Option<&'a RoutePolicy> {
         self.config.routes[self.route?].policy.as_deref()
     }
@@ -335,8 +385,7 @@ impl<'a> Pipeline<'a> {
 
     fn check_address(&self) -> Result<(), ProxyError> {
         let mut rules = self.access().filter_map(|access| IpAccessList::new(&access.allow, &access.deny));
-        let is_allowed =
-            self.client.is_none_or(|client| rules.all(|rules| rules.allows(client.to_canonical())));
+        let is_allowed = self.client.is_none() || rules.all(|rules| rules.allows(self.client_info.ip));
         if is_allowed { Ok(()) } else { Err(ProxyError::AddressDenied) }
     }
 
@@ -379,13 +428,4 @@ fn skipped_routes(
         SkippedRoute { name, unmet: unmet.collect() }
     };
     config.routes[..matched.unwrap_or(config.routes.len())].iter().map(explain_route).collect()
-}
-
-fn response(response: &LocalResponse) -> Outcome {
-    let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
-    Outcome::Response {
-        status: response.status,
-        head: text(&response.header_lines),
-        body: text(&response.body),
-    }
 }

@@ -66,9 +66,25 @@ pub(crate) struct ListenerState {
     pub(crate) bindings: Arc<BindingsCell>,
     /// Routes QUIC datagrams between the workers, on a port with HTTP/3.
     pub(crate) datagram_router: OnceLock<Arc<DatagramRouter>>,
+    /// For a port with HTTP/3: the apps of the TCP port with the same number, which includes those without HTTP/3.
+    pub(crate) tcp_bindings: ArcSwapOption<BindingsCell>,
 }
 
 impl ListenerState {
+    /// For a port with HTTP/3: returns the app that serves a request on the TCP port, if it has no HTTP/3. The request
+    /// must then not fall to an app with a wider claim, such as the whole host.
+    pub(crate) fn app_without_http3(&self, request: &Head) -> Result<Option<Arc<str>>, AmbiguousPath> {
+        let Some(bindings) = self.tcp_bindings.load().as_ref().map(|cell| cell.load()) else {
+            return Ok(None);
+        };
+        let Some(bindings) = bindings.as_ref() else { return Ok(None) };
+        let binding = bindings.hosts.find_for_request(headers::host_of(request), request.path())?;
+        let lacks_http3 = |binding: &&Arc<PortBinding>| {
+            binding.active.load().as_ref().is_some_and(|active| !active.has_http3)
+        };
+        Ok(binding.filter(lacks_http3).map(|binding| Arc::clone(&binding.app)))
+    }
+
     pub(crate) fn key(&self) -> PortKey {
         PortKey { address: self.address, port: self.port, transport: self.transport }
     }

@@ -2,12 +2,29 @@
 
 use std::net::SocketAddr;
 
-use crate::{AppSpec, Listen, Protocol};
+use crate::{AppSpec, Listen, Protocol, port_sharing::DEFAULT_POOL};
 
 impl AppSpec {
     /// Whether every port of the app is UDP.
     pub fn is_udp(&self) -> bool {
         !self.listen.is_empty() && self.listen.iter().all(|listen| listen.protocol == Protocol::Udp)
+    }
+
+    /// Whether any host of the app has a path prefix, as in `shop.example/api`.
+    pub fn has_path_prefix(&self) -> bool {
+        self.listen
+            .iter()
+            .flat_map(|listen| &listen.hosts)
+            .any(|claim| !crate::split_claim(claim).1.is_empty())
+    }
+
+    /// Whether the pool with this name serves only UDP: every port of the app is UDP, or every port that names it.
+    pub fn is_udp_pool(&self, name: &str) -> bool {
+        let mut ports = self.listen.iter().filter(|listen| listen.pool.as_deref() == Some(name)).peekable();
+        self.is_udp()
+            || name != DEFAULT_POOL
+                && ports.peek().is_some()
+                && ports.all(|listen| listen.protocol == Protocol::Udp)
     }
 }
 

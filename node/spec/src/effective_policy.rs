@@ -32,7 +32,8 @@ enum Inheritance {
     ReplacesFields,
 }
 
-const ROUTE_FIELDS: [(&str, Inheritance); 16] = [
+const ROUTE_FIELDS: [(&str, Inheritance); 17] = [
+    ("tls.client_ca", Inheritance::Adds),
     ("access", Inheritance::Adds),
     ("limits.rate", Inheritance::Adds),
     ("limits.max_body_size", Inheritance::Replaces),
@@ -72,6 +73,8 @@ impl AppSpec {
         }
         let filters = self.filter.iter().filter(|filter| filter.enabled).map(|filter| filter.name.as_str());
         app["filter"] = Some(filters.collect::<Vec<_>>()).filter(|names| !names.is_empty()).into();
+        let client_ca = self.listen.iter().find_map(|listen| listen.tls.as_ref()?.client_ca.as_deref());
+        app["tls"] = serde_json::json!({ "client_ca": client_ca });
         merge(&app, &own, Level::Route, &ROUTE_FIELDS)
     }
 

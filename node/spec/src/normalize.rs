@@ -10,15 +10,18 @@ use std::{
 
 use crate::{
     AppSpec, Check, CheckKind, Cors, Listen, Match, Override, Pool, Protocol, RedirectHttps, Target, Tls,
-    split_claim,
+    is_claim_prefix, port_sharing::DEFAULT_POOL, split_claim, validate::is_host,
 };
 
 /// Normalizes a whole spec. For example, `müller.example` becomes `xn--mller-kva.example`, and `get` becomes `GET`.
 pub(crate) fn normalize_spec(spec: &mut AppSpec) {
     apply_listener_defaults(spec);
     let is_udp = spec.is_udp();
-    let pool_checks = spec.pool.values_mut().filter_map(|pool| pool.check.as_mut());
-    pool_checks.chain([&mut spec.check]).for_each(|check| normalize_check(check, is_udp));
+    normalize_check(&mut spec.check, is_udp);
+    let are_udp: Vec<bool> = spec.pool.keys().map(|name| spec.is_udp_pool(name)).collect();
+    for (pool, is_udp) in spec.pool.values_mut().zip(are_udp) {
+        pool.check.iter_mut().for_each(|check| normalize_check(check, is_udp));
+    }
     spec.listen.iter_mut().flat_map(|listen| &mut listen.hosts).for_each(normalize_claim);
     expand_same_port_targets(spec);
     let access = spec.route.iter_mut().map(|route| &mut route.access).chain([&mut spec.access]);
@@ -51,19 +54,26 @@ pub(crate) fn normalize_spec(spec: &mut AppSpec) {
 /// Replaces targets of the form `HOST:*` with one pool per port, so that each port of a target is checked on its own.
 /// If the app cannot have such targets, they are kept for `validate` to report.
 fn expand_same_port_targets(spec: &mut AppSpec) {
+    // An invalid address is not expanded, so that `validate` reports it as it is written.
+    let host_of = |target: &Target| {
+        target.address.strip_suffix(":*").filter(|host| is_host(&to_ascii_host(host))).map(str::to_owned)
+    };
     let pool_name = |listen: &Listen| format!("port-{}", listen.port);
     let is_expandable = |listen: &Listen| {
         listen.protocol != Protocol::Http && listen.port != 0 && !spec.pool.contains_key(&pool_name(listen))
     };
-    if !spec.targets.iter().any(|target| target.address.ends_with(":*"))
+    if !spec.targets.iter().any(|target| host_of(target).is_some())
+        || spec.targets.iter().any(|target| target.address.ends_with(":*") && host_of(target).is_none())
         || !spec.route.is_empty()
         || !spec.listen.iter().all(is_expandable)
     {
         return;
     }
     let targets = mem::take(&mut spec.targets);
-    for listen in spec.listen.iter_mut().filter(|listen| listen.pool.is_none()) {
-        let with_port = |target: &Target| match target.address.strip_suffix(":*") {
+    for listen in
+        spec.listen.iter_mut().filter(|listen| listen.pool.as_deref().is_none_or(|pool| pool == DEFAULT_POOL))
+    {
+        let with_port = |target: &Target| match host_of(target) {
             Some(host) => Target { address: format!("{host}:{}", listen.port), ..target.clone() },
             None => target.clone(),
         };
@@ -152,6 +162,10 @@ pub(crate) fn ipv6_host(text: &str) -> Option<String> {
 
 fn normalize_claim(claim: &mut String) {
     let (host, prefix) = split_claim(claim);
+    // A URL is left as it is, for `validate` to report.
+    if !is_claim_prefix(prefix) {
+        return;
+    }
     let mut host = host.to_owned();
     normalize_host_or_address(&mut host);
     *claim = host + prefix;

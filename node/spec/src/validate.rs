@@ -23,7 +23,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use self::findings::Findings;
 pub use self::placeholder::unknown_placeholders;
-pub(crate) use self::route::compile_pattern;
+pub(crate) use self::{address::is_host, route::compile_pattern};
 use crate::{
     AppName, AppSpec, Autoscale, Compression, Limits, Listen, Placement, PoolLimits, PoolSettings, Protocol,
     RedirectHttps, Replicas, Resolve, Target, TcpKeepalive, Timeouts, UpstreamOptions,
@@ -190,6 +190,17 @@ pub fn validate(spec: &AppSpec) -> Vec<Violation> {
     }
     access::validate(spec, &mut findings);
     validate_placement(placement, &mut findings);
+    if spec.has_path_prefix() && (placement.replicas != Replicas::All || placement.autoscale.is_some()) {
+        findings
+            .add(
+                "placement",
+                CONTRADICTION,
+                "an app with a path prefix must run on every node that serves its host",
+            )
+            .help(
+                "remove `replicas` and `autoscale`: a load balancer chooses a node before the path is known",
+            );
+    }
     rollout::validate(rollout, target_count, &mut findings);
     let size = json.len();
     if size > MAX_SPEC_BYTES {
@@ -252,7 +263,7 @@ fn validate_pool_settings(spec: &AppSpec, pool: &PoolSettings<'_>, findings: &mu
         resilience::concurrency_limits(Duration::ZERO, soft, hard, findings);
     }
     validate_resolve(pool.resolve, findings);
-    check::validate(spec, pool.check, findings);
+    check::validate(spec, pool, findings);
     resilience::outlier(pool.outlier, findings);
     resilience::breaker(pool.breaker, findings);
     validate_upstream_options(&pool.upstream, findings);

@@ -26,6 +26,7 @@ pub fn warnings(spec: &AppSpec) -> Vec<String> {
         .chain(exempt_routes(spec))
         .chain(routes_without_head(spec))
         .chain(unused_filters(spec))
+        .chain(path_prefix_warnings(spec))
         .chain(unreachable_routes::warnings(&spec.route))
         .chain(unauthenticated_ports(spec))
         .collect()
@@ -56,6 +57,19 @@ fn routes_without_head(spec: &AppSpec) -> impl Iterator<Item = String> {
             route.label(index)
         )
     })
+}
+
+/// Warns about settings of an app with a path prefix that depend on the other apps of its host.
+fn path_prefix_warnings(spec: &AppSpec) -> impl Iterator<Item = String> {
+    let has_client_ca =
+        spec.listen.iter().filter_map(|listen| listen.tls.as_ref()).any(|tls| tls.client_ca.is_some());
+    [
+        (!spec.placement.require.is_empty(), "on nodes that `placement.require` excludes, the app's path prefix goes to the app with the whole host: give both the same placement"),
+        (has_client_ca, "`client_ca` works below a path prefix only if the app with the whole host requests client certificates too"),
+    ]
+    .into_iter()
+    .filter(|(applies, _)| *applies && spec.has_path_prefix())
+    .map(|(_, warning)| warning.to_owned())
 }
 
 fn unused_filters(spec: &AppSpec) -> impl Iterator<Item = String> {

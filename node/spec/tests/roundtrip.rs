@@ -761,6 +761,8 @@ fn valid_spec() -> impl Strategy<Value = AppSpec> {
                 pending_timeout: Duration::from_secs(3),
                 target_soft: any.limits.target_soft.min(any.limits.target_hard),
                 rate: any.limits.rate.map(|_| Rate::default()),
+                other_rates: Vec::new(),
+                buffer_requests: false,
                 ..any.limits
             },
             access: Access { allow: any.access.allow, deny: any.access.deny, ..Access::default() },

@@ -333,15 +333,24 @@ fn pool(app: &spec::AppSpec, pool: &spec::PoolSettings<'_>, settings: &NodeSetti
     }
 }
 
-/// Pools that inherit the app's cookie append their name to it, so that they do not overwrite each other's cookies.
+/// Appends a suffix to the name of the cookie where it would otherwise overwrite another: the pool's name if another
+/// pool has the same cookie, and the app's name if the app shares a host by path prefix.
 fn sticky_cookie(
     app: &spec::AppSpec,
     pool: &spec::PoolSettings<'_>,
     settings: &NodeSettings,
 ) -> Option<proxy::StickyCookieConfig> {
     let mut cookie = pool.balance.sticky_cookie.clone()?;
-    if pool.name != DEFAULT_POOL && app.pool.get(pool.name).is_some_and(|own| own.balance.is_none()) {
+    let balances = app.pool.values().filter_map(|pool| pool.balance.as_ref()).chain([&app.balance]);
+    let same_name = balances
+        .filter_map(|balance| balance.sticky_cookie.as_ref())
+        .filter(|other| other.name == cookie.name);
+    let is_shared = same_name.count() > 1 || app.pool.get(pool.name).is_some_and(|own| own.balance.is_none());
+    if pool.name != DEFAULT_POOL && is_shared {
         cookie.name = format!("{}-{}", cookie.name, pool.name);
+    }
+    if app.has_path_prefix() {
+        cookie.name = format!("{}.{}", cookie.name, app.name);
     }
     Some(proxy::StickyCookieConfig { cookie, key: settings.sticky_key.clone() })
 }
@@ -412,7 +421,7 @@ fn check(app: &spec::AppSpec, pool: &spec::PoolSettings<'_>, settings: &NodeSett
     proxy::CheckConfig {
         kind: match check.kind {
             spec::CheckKind::None => proxy::CheckKind::None,
-            spec::CheckKind::Auto if app.is_udp() => udp(),
+            spec::CheckKind::Auto if app.is_udp_pool(pool.name) => udp(),
             spec::CheckKind::Auto | spec::CheckKind::Tcp => proxy::CheckKind::Tcp,
             spec::CheckKind::Udp => udp(),
             spec::CheckKind::Grpc => proxy::CheckKind::Grpc { service: check.service.clone() },

@@ -51,7 +51,7 @@ pub(super) async fn sign(replica: &Replica, jobs: &[SigningJob]) -> anyhow::Resu
 
 fn create_root(credentials: &Credentials, fleet: &Fleet) -> anyhow::Result<Root> {
     let key = KeyPair::generate()?;
-    let mut params = ca_params(&format!("flotilla {}, for its apps", fleet.cluster.name));
+    let mut params = ca_params(&format!("flotilla {} internal CA", fleet.cluster.name));
     set_validity(&mut params, ROOT_BACKDATE, ROOT_LIFETIME);
     let certificate = params.self_signed(&key)?.pem();
     Ok(Root { certificate, key: credentials.seal_content(fleet, key.serialize_pem().as_bytes())? })

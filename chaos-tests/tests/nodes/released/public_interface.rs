@@ -155,7 +155,10 @@ fn every_spec_field_added_since_0_1_is_marked_with_its_version() {
     let released: BTreeSet<&str> = released.lines().collect();
     let is_marked = |field: &str| {
         // `responses` is an alias, which the log never contains.
-        let path = field.trim_start_matches("spec app.").replace("listen.responses", "listen.answers");
+        let path = field
+            .trim_start_matches("spec app.")
+            .replace("listen.responses", "listen.answers")
+            .replace("pool.canary.", "pool.*.");
         FIELDS.iter().any(|(marked, _, _)| path == *marked || path.starts_with(&format!("{marked}.")))
     };
     let unmarked: Vec<String> = spec_fields()

@@ -99,6 +99,7 @@ impl ControlState {
         binding.active.store(Some(Arc::new(active)));
         let listener = ListenerState {
             id: self.last_id,
+            tcp_bindings: Default::default(),
             address: address.ip(),
             // Use the number of the real port: it is a metric label, and a probe listener must not add label values.
             port: label,

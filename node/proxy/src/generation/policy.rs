@@ -61,9 +61,15 @@ pub(crate) struct PolicyState {
     pub(crate) auth: Vec<Arc<Auth>>,
 }
 
-/// Whether the app's address rules can be applied to whole connections, because no route is exempt from them.
-pub(crate) fn has_connection_wide_access(routes: &RouteOverrides) -> bool {
+/// Whether the app's address rules can be applied to whole connections. They cannot if a route is exempt from them, or
+/// if the app has only a path prefix of a host, whose connections also carry the requests of other apps.
+pub(crate) fn has_connection_wide_access(config: &AppConfig, routes: &RouteOverrides) -> bool {
     !routes.iter().filter_map(|(_, policy)| policy.as_ref()).any(|policy| policy.skips_app_access)
+        && config
+            .ports
+            .iter()
+            .flat_map(|port| &port.hosts)
+            .all(|claim| flotilla_spec::split_claim(claim).1.is_empty())
 }
 
 impl Policies {
@@ -77,7 +83,7 @@ impl Policies {
         let mut builder = Builder { config, routes, previous, context, state: PolicyState::default() };
         let app = Policy {
             address_rules: address_rules(&config.access)
-                .filter(|_| !has_connection_wide_access(routes))
+                .filter(|_| !has_connection_wide_access(config, routes))
                 .into_iter()
                 .collect(),
             rate_limits: config.limits.rates().map(|rate| builder.rate_limiter("", rate)).collect(),
@@ -107,8 +113,9 @@ impl Policies {
         route.and_then(|index| self.routes.get(index)?.as_deref()).unwrap_or(&self.app)
     }
 
-    pub(crate) fn differ_by_route(&self) -> bool {
-        !self.routes.is_empty()
+    /// Whether the address rules and the body size limit are applied once a request's route is known, and not before.
+    pub(crate) fn apply_after_routing(&self) -> bool {
+        !self.routes.is_empty() || !self.app.address_rules.is_empty()
     }
 
     pub(crate) fn has_auth(&self) -> bool {

@@ -58,6 +58,8 @@ pub(crate) trait Downstream: BodyIo {
     const IS_FRAMED: bool = false;
     /// The protocol name in logs. `None`: HTTP/1.0 or HTTP/1.1, depending on the request.
     const VERSION: Option<&'static str> = None;
+    /// Whether the transport is a stream of an HTTP/3 connection.
+    const IS_HTTP3: bool = false;
     /// Sends a response head. The second argument is `true` if the response has no body.
     fn send_head(&mut self, _: &Head, _: bool) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
@@ -321,6 +323,9 @@ impl<C: Downstream> Connection<C> {
         if let Some(challenge_response) = self.worker.shared.acme_challenges.http_response(request) {
             return Err(CloseAction::Respond(challenge_response));
         }
+        if C::IS_HTTP3 {
+            self.check_http3_app(request)?;
+        }
         let worker_config = match self.listener.port.exclusive() {
             Some(binding) => {
                 let worker_config = binding.choose_for_request(&self.worker, &mut self.client_info, request);
@@ -337,10 +342,24 @@ impl<C: Downstream> Connection<C> {
         {
             worker_config.local.metrics.rejected_access.inc();
             // RFC 9110 §15.5.20: a new connection made for this host may be admitted.
-            return Err(CloseAction::Respond(Bytes::from_static(MISDIRECTED)));
+            return Err(CloseAction::Respond(Bytes::from_static(TLS_POLICY_NOT_MET)));
         }
         self.apply_config(&worker_config);
         Ok(worker_config)
+    }
+
+    /// Rejects an HTTP/3 request for an app that has only TCP. The client then retries over TCP (RFC 7838 §6).
+    fn check_http3_app(&self, request: &Head) -> Result<(), CloseAction> {
+        let port = &self.listener.port;
+        // An app that has just turned HTTP/3 off still has the closing port.
+        let has_port =
+            |app: &str| matches!(port.for_request(request), Ok(Some(binding)) if *binding.shared.app == *app);
+        let response = match port.listener.app_without_http3(request) {
+            Err(AmbiguousPath) => AMBIGUOUS_PATH,
+            Ok(Some(app)) if !has_port(&app) => NO_HTTP3,
+            Ok(Some(_) | None) => return Ok(()),
+        };
+        Err(CloseAction::Respond(Bytes::from_static(response)))
     }
 
     /// Selects the app by the request's host, on a port that several apps share.
@@ -600,6 +619,12 @@ const AMBIGUOUS_PATH: &[u8] =
     Connection: close\r\n\r\nthe path is ambiguous\n";
 const NOT_FOUND: &[u8] = b"HTTP/1.1 404 Not Found\r\nContent-Type: text/plain\r\nContent-Length: 13\r\n\
     Connection: close\r\n\r\nno such host\n";
+const NO_HTTP3: &[u8] =
+    b"HTTP/1.1 421 Misdirected Request\r\nContent-Type: text/plain\r\nContent-Length: 31\r\n\
+    Connection: close\r\n\r\nthis app does not serve HTTP/3\n";
+const TLS_POLICY_NOT_MET: &[u8] =
+    b"HTTP/1.1 421 Misdirected Request\r\nContent-Type: text/plain\r\nContent-Length: 58\r\n\
+    Connection: close\r\n\r\nthis connection does not meet the TLS settings of the app\n";
 const MISDIRECTED: &[u8] =
     b"HTTP/1.1 421 Misdirected Request\r\nContent-Type: text/plain\r\nContent-Length: 13\r\n\
     Connection: close\r\n\r\nno such host\n";

@@ -35,7 +35,7 @@ pub(crate) fn preflight_method(request: &Head) -> Option<Method> {
 }
 
 /// Returns the `Origin` of a request; `None` unless it has exactly one.
-pub(super) fn origin(request: &Head) -> Option<&[u8]> {
+pub(crate) fn origin(request: &Head) -> Option<&[u8]> {
     let mut origins = request.get_all_named(b"origin");
     origins.next().filter(|_| origins.next().is_none())
 }
@@ -103,7 +103,7 @@ impl Cors {
     }
 
     /// Like [`Cors::apply`], for a response that the proxy generates.
-    pub(super) fn apply_to_local(&self, origin: Option<&[u8]>, response: &mut LocalResponse) {
+    pub(crate) fn apply_to_local(&self, origin: Option<&[u8]>, response: &mut LocalResponse) {
         let mut lines = Vec::new();
         let kept = parse_lines(&response.header_lines).filter(|(name, _)| !self.replaces(name));
         let added = self.headers(origin).map(|(name, value)| (name.as_bytes(), value));

@@ -38,7 +38,7 @@ pub(crate) fn validate(page: &ErrorPageConfig) -> Result<(), String> {
 
 /// Returns the error page for a response that the proxy generates. A response from a route or an auth service keeps its
 /// own body, if it has one.
-pub(super) fn for_proxy_error(
+pub(crate) fn for_proxy_error(
     pages: &[ErrorPageConfig],
     error: &ProxyError,
     request: &Head,

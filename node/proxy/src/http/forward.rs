@@ -265,7 +265,7 @@ pub(crate) async fn serve_request<C: Downstream>(
         let body = parsed.body;
         let mut destination = match_route(connection, exchange, &mut bufs.request, parsed, path)?;
         // Access.
-        if exchange.worker_config.local.generation.policies.differ_by_route() {
+        if exchange.worker_config.local.generation.policies.apply_after_routing() {
             restrict(connection, exchange, bufs, body)?;
         }
         client_certificate(connection, exchange, &mut bufs.request);

@@ -34,7 +34,7 @@ impl AccessRules {
         sources: &mut Option<Arc<SourceCounts>>,
     ) -> Option<Arc<AccessRules>> {
         let access = IpAccessList::new(&app.access.allow, &app.access.deny)
-            .filter(|_| has_connection_wide_access(routes));
+            .filter(|_| has_connection_wide_access(app, routes));
         let max = app.limits.max_connections_per_source;
         let sources = (max > 0).then(|| (Arc::clone(sources.get_or_insert_default()), max));
         (access.is_some() || sources.is_some()).then(|| Arc::new(AccessRules { access, sources }))

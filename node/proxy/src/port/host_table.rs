@@ -83,9 +83,13 @@ impl HostTable {
         by_suffix().or_else(by_prefix)
     }
 
-    /// Finds the app for a TLS handshake: that of the whole host, or else that of its first path prefix.
+    /// Finds the app for a TLS handshake: that of the whole host, or else that of its first path prefix. An app that
+    /// verifies client certificates comes last, because it would reject the clients of the others.
     pub(crate) fn find_for_handshake(&self, host: &str) -> Option<&Arc<PortBinding>> {
-        self.find(host).or_else(|| self.path_prefixes(host)?.values().next())
+        let verifies_clients = |binding: &&Arc<PortBinding>| {
+            binding.active.load().as_ref().is_some_and(|active| active.verifies_clients())
+        };
+        self.find(host).or_else(|| self.path_prefixes(host)?.values().min_by_key(verifies_clients))
     }
 
     /// Finds the app for a request: that of the longest matching path prefix, or else that of the whole host. `path` is

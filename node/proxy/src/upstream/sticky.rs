@@ -83,6 +83,8 @@ impl StickySessions {
         let max_age =
             if max_age.is_zero() { String::new() } else { format!("; Max-Age={}", max_age.as_secs()) };
         let same_site = match same_site {
+            // Browsers reject `SameSite=None` without `Secure`.
+            Some(SameSite::None) if !is_secure => "",
             None => "",
             Some(SameSite::Strict) => "; SameSite=Strict",
             Some(SameSite::Lax) => "; SameSite=Lax",

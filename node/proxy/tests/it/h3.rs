@@ -524,6 +524,26 @@ async fn a_shutdown_closes_connections_without_an_error() {
 }
 
 #[tokio::test]
+async fn a_request_for_an_app_without_http3_does_not_fall_to_the_app_with_the_whole_host() {
+    let (origin, ca) = (Origin::http("front").await, TestCa::new());
+    ca.issue("a", &["a.test"]);
+    let (proxy, listen) = (proxy(), free_addr());
+    for (name, host) in [("front", "a.test"), ("api", "a.test/api")] {
+        let (mut app, _) = app(Protocol::Http, &[origin.address]);
+        app.app = name.into();
+        (app.ports[0].port, app.ports[0].hosts) = (listen.port(), vec![host.to_owned()]);
+        let mut app = with_http3(app, ca.tls(&["a"]));
+        app.ports.retain(|port| name == "front" || port.protocol != Protocol::Http3);
+        serve(&proxy, &app).await;
+    }
+    let client = Client::over(connect_quic(ca.client(), listen, "a.test").await.unwrap()).await;
+    for (path, status) in [("/api/secret", 421), ("/api%2Fsecret", 400), ("/", 200)] {
+        let request = Request::get(format!("https://a.test{path}")).body(()).unwrap();
+        assert_eq!(client.send_request(request, &[]).await.unwrap().0.status().as_u16(), status, "{path}");
+    }
+}
+
+#[tokio::test]
 async fn apps_share_a_port_by_sni() {
     let (a, b) = (Origin::http("a").await, Origin::http("b").await);
     let ca = TestCa::new();

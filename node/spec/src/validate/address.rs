@@ -24,8 +24,13 @@ pub(super) fn validate(path: &str, address: &str, findings: &mut Findings) {
     } else {
         (check_host_port(address), "write \"host:port\", \"10.0.0.11:3000\" or \"[2001:db8::1]:3000\"")
     };
+    let checked = checked.and(if address.starts_with("unix:") && address.ends_with(":*") {
+        Err("a Unix socket has no port")
+    } else {
+        Ok(())
+    });
     let Err(reason) = checked else { return };
-    if address.ends_with(":*") {
+    if address.strip_suffix(":*").is_some_and(is_host) {
         findings
             .add(path, WRONG_VALUE, format!("`{address}` cannot have the port `*` here"))
             .help("`*` works in the `targets` of an app that has fixed TCP or UDP ports only, no routes, and no pools named `port-N`");
@@ -151,7 +156,7 @@ pub(super) fn is_host_pattern(pattern: &str) -> bool {
 }
 
 /// Whether the text is a host name, an IPv4 address, or an IPv6 address in its canonical form.
-pub(super) fn is_host(host: &str) -> bool {
+pub(crate) fn is_host(host: &str) -> bool {
     is_host_name(host) || normalize::ipv6_host(host).is_some_and(|canonical| canonical == host)
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::{Findings, MAX_DURATION};
 use crate::{
     Balance, HashOn, Listen, Policy, Protocol, StickyCookie,
-    diagnostic::{CONTRADICTION, WRONG_VALUE},
+    diagnostic::{CONTRADICTION, OUT_OF_RANGE, WRONG_VALUE},
 };
 
 const MAX_COOKIE_NAME_BYTES: usize = 128;
@@ -43,11 +43,11 @@ pub(super) fn validate_sticky_cookie(
     if !is_token(name) || name.len() > MAX_COOKIE_NAME_BYTES {
         findings.add(PATH, WRONG_VALUE, format!("`{name}` is not a valid cookie name"));
     }
-    if !max_age.is_zero() {
-        findings.check_duration(
+    if !max_age.is_zero() && !(Duration::from_secs(1)..=MAX_COOKIE_AGE).contains(max_age) {
+        findings.add(
             &format!("{PATH}.max_age"),
-            *max_age,
-            Duration::from_secs(1)..=MAX_COOKIE_AGE,
+            OUT_OF_RANGE,
+            "`max_age` must be 0, or from 1 second to 400 days",
         );
     }
     if !listen.is_empty() && listen.iter().all(|listen| listen.protocol != Protocol::Http) {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{Findings, route::path_error};
 use crate::{
-    AppSpec, Check, CheckKind,
+    AppSpec, Check, CheckKind, PoolSettings,
     diagnostic::{CONTRADICTION, MISSING, OUT_OF_RANGE, TOO_LARGE, WRONG_VALUE},
 };
 
@@ -15,7 +15,8 @@ pub(super) const MAX_THRESHOLD: u32 = 100;
 /// Largest payload of a UDP check or its expected response, in bytes. This size is not fragmented on any network.
 const MAX_TEXT_BYTES: usize = 1_200;
 
-pub(super) fn validate(spec: &AppSpec, check: &Check, findings: &mut Findings) {
+pub(super) fn validate(spec: &AppSpec, pool: &PoolSettings<'_>, findings: &mut Findings) {
+    let check = pool.check;
     let Check {
         kind,
         path,
@@ -48,7 +49,7 @@ pub(super) fn validate(spec: &AppSpec, check: &Check, findings: &mut Findings) {
         let message = "health checks are disabled, so `close_sessions` has no effect";
         findings.add("check.close_sessions", CONTRADICTION, message);
     }
-    let is_udp = *kind == CheckKind::Udp || *kind == CheckKind::Auto && spec.is_udp();
+    let is_udp = *kind == CheckKind::Udp || *kind == CheckKind::Auto && spec.is_udp_pool(pool.name);
     if !send.is_empty() && !is_udp {
         findings
             .add("check.send", CONTRADICTION, "`check.send` applies only to UDP checks")

@@ -94,7 +94,8 @@ fn target_report<'a>(
     target: &str,
 ) -> Option<&'a TargetReport> {
     let reported = observed.recent_report(node)?.generations.get(&(app.clone(), generation))?;
-    reported.targets.iter().find(|known| known.target == target)
+    // A target in several pools may pass only the check of its role, such as primary or replica.
+    reported.targets.iter().filter(|known| known.target == target).max_by_key(|known| known.available)
 }
 
 /// Whether every node that reports on the target finds it down. A target without reports counts as up.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use flotilla_api::v1;
-use flotilla_raft_store::{ApplyApp, Change, Command, Fleet, NodeId, Rejection, Reply};
+use flotilla_raft_store::{ApplyApp, Change, Command, Fleet, NodeId, Rejection, Reply, SchemaVersion};
 use flotilla_spec::AppSpec;
 use tonic::Status;
 
@@ -15,6 +15,7 @@ use crate::{
     cluster::reports::Reports,
     coordinator::placement::{self, LivenessSets, PortLoads},
     error::{ApiError, rejected},
+    raft::replica::Replica,
     security::teams::Scope,
 };
 
@@ -56,6 +57,22 @@ pub(super) fn plan(
         }
         Err(rejection) => Err(rejected(&rejection)),
     }
+}
+
+/// Rejects app specs that need a newer version than the leader runs, before they are forwarded to it. That leader would
+/// report a new field as unknown, and would not notice a new kind of value at all.
+pub(super) fn check_for_older_leader(replica: &Replica, apps: &[v1::AppChange]) -> Result<(), ApiError> {
+    let fleet = replica.fleet();
+    let leader = replica.leader().and_then(|leader| fleet.members.get(&leader));
+    if leader.is_none_or(|leader| SchemaVersion::of(&leader.binary_version) == SchemaVersion::NEWEST) {
+        return Ok(());
+    }
+    let apply = |mut spec| {
+        fleet.normalize_for_members(&mut spec);
+        ApplyApp { spec, if_version: None, placed: Vec::new() }
+    };
+    let apps = apps.iter().filter_map(|app| AppSpec::from_json(&app.spec).ok()).map(apply).collect();
+    Ok(fleet.check_supported(&Change::ApplyApps { apps })?)
 }
 
 fn parse_changes(apps: Vec<v1::AppChange>) -> Result<Vec<(AppSpec, Option<u64>)>, Status> {

@@ -80,6 +80,7 @@ fn is_unreachable(status: &Status) -> bool {
 #[tonic::async_trait]
 impl fleet_server::Fleet for Service {
     async fn apply_apps(&self, request: Request<v1::ApplyAppsRequest>) -> RpcResult<v1::ApplyAppsReply> {
+        apply::check_for_older_leader(&self.shared.control_plane()?.replica, &request.get_ref().apps)?;
         let (caller, request) = on_leader!(self, request, client, apply_apps);
         let (caller, change) =
             spawn_blocking(move || apply::admit(&caller, request.apps).map(|change| (caller, change)))
@@ -97,6 +98,7 @@ impl fleet_server::Fleet for Service {
     }
 
     async fn plan_apps(&self, request: Request<v1::PlanAppsRequest>) -> RpcResult<v1::PlanAppsReply> {
+        apply::check_for_older_leader(&self.shared.control_plane()?.replica, &request.get_ref().apps)?;
         let (caller, request) = on_leader!(self, request, client, plan_apps);
         spawn_blocking(move || apply::plan(&caller, request)).await.map(Response::new)
     }

@@ -112,7 +112,7 @@ pub(super) fn parse<C: Downstream>(
         worker,
         upload,
         body,
-        if policies.differ_by_route() { 0 } else { policies.app.max_body_bytes },
+        if policies.apply_after_routing() { 0 } else { policies.app.max_body_bytes },
     )?;
     if generation.access_rules.as_ref().is_some_and(|entry_rules| !entry_rules.allows(client_info.ip)) {
         exchange.metrics().rejected_access.inc();
@@ -524,12 +524,6 @@ fn choose_pool<C: Downstream>(
         .pools()
         .find(|&pool| owner.has_connection(&worker_config.local.generation, pool))
         .or_else(|| key.and_then(|_| split.pool_in_cookie(request)))
-        .or_else(|| {
-            let has_session = |pool: &usize| {
-                worker_config.local.pools[*pool].sticky_session(&connection.worker, request).is_some()
-            };
-            split.pools().filter(|_| key.is_none()).find(has_session)
-        })
         .unwrap_or_else(|| split.choose(key, connection.worker.random()))
 }
 

@@ -542,6 +542,7 @@ impl SendHalf {
 impl Downstream for StreamIo {
     const IS_FRAMED: bool = true;
     const VERSION: Option<&'static str> = Some("HTTP/3.0");
+    const IS_HTTP3: bool = true;
 
     fn reset(&mut self) {
         self.output.reset(error_code::INTERNAL_ERROR);

@@ -55,11 +55,7 @@ impl Rewrite {
         for name in ["Location", "Content-Location", "Refresh", "Set-Cookie"] {
             let map = |value: &[u8]| match (std::str::from_utf8(value), name) {
                 (Ok(cookie), "Set-Cookie") => self.reverse_cookie(cookie, &hosts).into_bytes(),
-                (Ok(refresh), "Refresh") => {
-                    let url =
-                        refresh.to_ascii_lowercase().find("url=").map_or(refresh.len(), |start| start + 4);
-                    [&refresh[..url], &self.reverse_url(&refresh[url..], &hosts)].concat().into_bytes()
-                }
+                (Ok(refresh), "Refresh") => self.reverse_refresh(refresh, &hosts).into_bytes(),
                 (Ok(url), _) => self.reverse_url(url, &hosts).into_bytes(),
                 (Err(_), _) => value.to_vec(),
             };
@@ -83,13 +79,26 @@ impl Rewrite {
         }
         let path = self.reverse_path(&format!("/{}", path.strip_prefix('/').unwrap_or(path)));
         // A redirect to HTTPS on the client's own host is deliberate.
-        let is_upgrade = scheme == "https://" && authority.eq_ignore_ascii_case(hosts.client);
-        format!("{}://{}{path}", if is_upgrade { "https" } else { hosts.scheme }, hosts.client)
+        let is_own_host = without_port(authority).eq_ignore_ascii_case(without_port(hosts.client));
+        match (scheme, hosts.scheme) {
+            ("https://", "http") if is_own_host => format!("https://{authority}{path}"),
+            (_, scheme) => format!("{scheme}://{}{path}", hosts.client),
+        }
+    }
+
+    /// Maps the URL in a `Refresh` header such as `0; url=/a`, where `url=` and quotes are optional (HTML standard,
+    /// "shared declarative refresh steps").
+    fn reverse_refresh(&self, refresh: &str, hosts: &Hosts<'_>) -> String {
+        let Some((_delay, rest)) = refresh.split_once([';', ',']) else { return refresh.to_owned() };
+        let named = rest.split_once('=').filter(|(name, _)| name.trim().eq_ignore_ascii_case("url"));
+        let url = named.map_or(rest, |(_, url)| url).trim_start_matches([' ', '"', '\'']);
+        let (url, quote) = url.split_at(url.trim_end_matches(['"', '\'']).len());
+        [&refresh[..refresh.len() - url.len() - quote.len()], &self.reverse_url(url, hosts), quote].concat()
     }
 
     fn reverse_cookie(&self, cookie: &str, hosts: &Hosts<'_>) -> String {
         // RFC 6265bis §4.1.3.2: browsers accept a `__Host-` cookie only with `Path=/`.
-        let has_fixed_path = cookie.starts_with("__Host-");
+        let has_fixed_path = cookie.get(..7).is_some_and(|prefix| prefix.eq_ignore_ascii_case("__Host-"));
         let mut parts = cookie.split(';');
         let mut result = parts.next().unwrap_or_default().to_owned();
         for part in parts {
@@ -164,6 +173,22 @@ mod tests {
             ("/", "/v1", "/v1//evil.test", "/evil.test"),
         ] {
             assert_eq!(rewrite(strip, add).reverse_url(url, &HOSTS), expected);
+        }
+    }
+
+    #[test]
+    fn a_redirect_to_https_is_not_downgraded() {
+        let hosts = Hosts { scheme: "http", client: "shop.example:8080", ..HOSTS };
+        assert_eq!(
+            rewrite("/g", "/").reverse_url("https://shop.example:443/a", &hosts),
+            "https://shop.example:443/g/a"
+        );
+    }
+
+    #[test]
+    fn every_spelling_of_refresh_is_mapped_back() {
+        for refresh in ["5", "0; url=/a", "0;URL='/a'", "0; url = \"/a\"", "0, /a?url=b"] {
+            assert_eq!(rewrite("/g", "/").reverse_refresh(refresh, &HOSTS), refresh.replace("/a", "/g/a"));
         }
     }
 

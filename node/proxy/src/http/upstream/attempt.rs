@@ -69,14 +69,14 @@ fn min_timeout(one: Duration, other: Duration) -> Duration {
 }
 
 /// Sends the request and reads the response head. Returns how far the upload had progressed by then.
-pub(super) fn send<F: RequestSource>(
-    worker: &Worker,
-    worker_config: &WorkerConfig,
-    deadline: &mut Deadline,
-    req: &mut UpstreamRequest<'_>,
+pub(super) fn send<'a, F: RequestSource>(
+    worker: &'a Worker,
+    worker_config: &'a WorkerConfig,
+    deadline: &'a mut Deadline,
+    req: &'a mut UpstreamRequest<'_>,
     (endpoint, required_protocol): (&LocalEndpoint, UpstreamProtocol),
-    source: &mut F,
-    conn: &mut UpstreamConn,
+    source: &'a mut F,
+    conn: &'a mut UpstreamConn,
 ) -> impl Future<Output = Result<UploadState, AttemptError>> {
     let policy = req.policy;
     let sends_target_host = worker_config.local.pools[req.pool].config.sends_target_host;
